@@ -96,6 +96,7 @@ async fn watch(size: Size) -> Measurements {
     let request = proto::CreateTokenRequest {
         sqs: None,
         certificate_name: String::new(),
+        jwt_subject: String::new(),
         name: "watcher".to_owned(),
         grants: (0..GRANTS).map(grant).collect(),
         time_to_live: None,

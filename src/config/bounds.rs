@@ -29,6 +29,7 @@ const BOUNDS: &[Bound] = &[
     ("limits.message_bytes", KIB, 128 * MIB),
     ("limits.request_bytes", 64 * KIB, 256 * MIB),
     ("limits.upload_idle_ms", 100, HOUR_MS),
+    ("limits.http1_idle_ms", 100, 24 * HOUR_MS),
     ("limits.handshake_timeout_ms", 100, HOUR_MS),
     ("limits.batch_items", 1, 100_000),
     ("limits.stream_keep_alive_ms", 0, HOUR_MS),

@@ -251,7 +251,7 @@ impl ConfigKeys {
             ..Tls::default()
         };
         let audit = audit::AuditSettings { file: path() };
-        let jwt = JwtSettings { ca: path(), ..JwtSettings::default() };
+        let jwt = JwtSettings { ca: path(), keys_token_file: path(), ..JwtSettings::default() };
         let auth =
             AuthSettings { admin_token_file: path(), app_token_file: path(), ..AuthSettings::default() };
         let cluster = ClusterSection { secret_file: path(), ..ClusterSection::default() };

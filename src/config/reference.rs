@@ -18,7 +18,7 @@ const TUNING_SECTIONS: [&str; 3] = ["store.", "quic.", "http2."];
 const HIDDEN: [&str; 1] = ["broker.state_hashes"];
 const END: &str = "<!-- settings:end -->";
 /// More settings than this are more than an operator can survey. Derive a new limit from `memory` instead.
-const SETTINGS_MAX: usize = 70;
+const SETTINGS_MAX: usize = 72;
 
 /// A public field of a struct, as its source declares it.
 struct Field {

@@ -321,6 +321,7 @@ impl Config {
         self.http2.authentication_timeout_ms = timeout_ms.saturating_mul(2);
         self.operations.header_timeout_ms = timeout_ms;
         self.operations.connection_timeout_ms = timeout_ms.saturating_mul(6);
+        self.http2.http1_idle_ms = self.limits.http1_idle_ms;
         self.http3.drain_ms = self.drain_timeout_ms;
         self.http2.drain_ms = self.drain_timeout_ms;
     }

@@ -2,8 +2,8 @@
 //!
 //! The order, outermost first, is [`span`], [`metrics`], [`deadline`], [`auth`], [`revocation`],
 //! [`admission`] and [`upload`]. `server/stack.rs` stacks them on the leader. Before them, on the node that has
-//! received the call, [`content_type`] turns Connect into gRPC, [`proxy`] reads a forwarded certificate, and
-//! `cluster/router.rs` finds the leader.
+//! received the call, [`content_type`] turns Connect into gRPC, [`proxy`] reads a forwarded certificate,
+//! [`compression`] inflates a request, and `cluster/router.rs` finds the leader.
 //!
 //! Invariants: a layer rejects a call by responding with a [`Rejection`](bbq_api::rejection::Rejection), never with a service
 //! error. Per-call state (a permit, a gauge, a timer) moves into the response body, so it covers whole
@@ -12,6 +12,7 @@
 pub mod abort;
 pub mod admission;
 pub mod auth;
+pub mod compression;
 pub mod content_type;
 pub mod deadline;
 pub mod metrics;

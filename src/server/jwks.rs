@@ -3,6 +3,7 @@
 //! Invariants: fetches are at least [`FETCH_INTERVAL_MIN`] apart, whatever callers send, and a failed fetch
 //! keeps the previous keys.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,9 @@ use tokio::time::{sleep, timeout};
 use ureq::Agent;
 use ureq::tls::{Certificate, TlsConfig};
 
+use super::proxy_rules::proxy_for;
+
+const NO_USABLE_KEY: &str = "the set has no public key for signatures with RSA of 2048 bits or more, P-256, P-384 or Ed25519 (jwt.keys)";
 /// The minimum time between fetches. A key file is reread at this interval.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(3);
 /// The maximum time between fetches. A key that the issuer has withdrawn stays valid for at most this long.
@@ -26,11 +30,7 @@ const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 /// Checks the local files at startup. An unreachable issuer does not prevent the server from starting.
 pub(super) fn check_local_files(settings: &JwtSettings) -> anyhow::Result<()> {
     if settings.has_key_file() {
-        ensure!(
-            !fetch(settings)?.is_empty(),
-            "{} has no public key for signatures (jwt.keys)",
-            settings.keys
-        );
+        ensure!(!fetch(settings)?.is_empty(), "{}: {NO_USABLE_KEY}", settings.keys);
     } else if settings.ca.is_some() {
         build_agent(settings)?;
     }
@@ -47,9 +47,17 @@ pub(super) async fn refresh_keys(
     let mut last_error = None;
     while let Some(jwts) = &authenticator.jwts {
         let settings_copy = settings.clone();
-        match spawn_blocking(move || fetch(&settings_copy)).await.unwrap_or_else(|panic| Err(panic.into())) {
-            Ok(keys) => {
-                jwts.set_keys(keys);
+        let fetched =
+            spawn_blocking(move || fetch(&settings_copy)).await.unwrap_or_else(|panic| Err(panic.into()));
+        let installed = fetched.context("keeping the previous ones").and_then(|keys| {
+            let is_usable = !keys.is_empty();
+            // Also without a usable key, because the issuer has withdrawn the previous ones.
+            jwts.set_keys(keys);
+            ensure!(is_usable, "every JWT is refused: {NO_USABLE_KEY}");
+            Ok(())
+        });
+        match installed {
+            Ok(()) => {
                 for call in waiting_calls.drain(..) {
                     _ = call.send(());
                 }
@@ -62,7 +70,7 @@ pub(super) async fn refresh_keys(
                 metrics::counter!("bbq_jwt_key_fetches_failed_total").increment(1);
                 let error = format!("{error:#}");
                 if last_error.replace(error.clone()).as_ref() != Some(&error) {
-                    tracing::warn!(error, "cannot fetch the JWT keys; keeping the previous ones");
+                    tracing::warn!(error, "cannot fetch the JWT keys");
                 }
             }
         }
@@ -87,7 +95,9 @@ fn fetch(settings: &JwtSettings) -> anyhow::Result<KeySet> {
         if source.is_empty() {
             source = discover(&agent, &settings.issuer)?;
         }
-        download(&agent, &source)?
+        let token =
+            settings.keys_token_file.as_deref().map(read_token).transpose().context("jwt.keys_token_file")?;
+        download(&agent, &source, token.as_deref())?
     };
     KeySet::parse(jwks.as_bytes()).with_context(|| format!("{source} is not a JWKS (jwt.keys)"))
 }
@@ -95,18 +105,23 @@ fn fetch(settings: &JwtSettings) -> anyhow::Result<KeySet> {
 /// Finds the JWKS URL with OpenID Connect discovery.
 fn discover(agent: &Agent, issuer: &str) -> anyhow::Result<String> {
     let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-    let document: serde_json::Value = serde_json::from_str(&download(agent, &url)?).unwrap_or_default();
+    let document: serde_json::Value = serde_json::from_str(&download(agent, &url, None)?).unwrap_or_default();
     let jwks_uri = document["jwks_uri"].as_str().filter(|jwks_uri| is_safe_url(jwks_uri));
     Ok(jwks_uri.with_context(|| format!("{url} has no https URL in jwks_uri; set jwt.keys"))?.to_owned())
 }
 
-fn download(agent: &Agent, url: &str) -> anyhow::Result<String> {
-    let mut request = agent.get(url).config();
-    if !url.starts_with("https:") {
-        // Plain HTTP is allowed only on loopback, so it must not go through a proxy.
-        request = request.proxy(None);
+fn read_token(file: &Path) -> anyhow::Result<String> {
+    files::verify(file, Origin::Explicit, Content::Secret)?;
+    Ok(text_file::read(file).with_context(|| format!("cannot read {}", file.display()))?.trim().to_owned())
+}
+
+fn download(agent: &Agent, url: &str, token: Option<&str>) -> anyhow::Result<String> {
+    let proxy = proxy_for(&url.parse()?, |name| std::env::var(name).ok())?;
+    let mut request = agent.get(url).config().proxy(proxy).build();
+    if let Some(token) = token {
+        request = request.header("authorization", format!("Bearer {token}"));
     }
-    let mut response = request.build().call().with_context(|| url.to_owned())?;
+    let mut response = request.call().with_context(|| url.to_owned())?;
     ensure!(
         response.status().is_success(),
         "{url} returned {}; redirects are not followed (jwt.keys)",

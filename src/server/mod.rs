@@ -14,6 +14,7 @@ mod jwks;
 mod memory;
 mod methods;
 mod ports;
+mod proxy_rules;
 mod public;
 mod readiness;
 mod reload;
@@ -61,6 +62,7 @@ use crate::cluster::{
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, ConfigSources, PlaintextAddress};
 use crate::middleware::admission;
+use crate::middleware::compression::Inflating;
 use crate::middleware::content_type::ByContentType;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::proxy::BehindProxies;
@@ -281,7 +283,7 @@ pub async fn run(
         gateways::request_bounds(&config),
         Arc::clone(&buffers),
     )?);
-    let router = BehindProxies::new(router, &config.auth.proxies);
+    let router = BehindProxies::new(Inflating::new(router, Arc::clone(&translator)), &config.auth.proxies);
     let service = ByContentType::new(router, Arc::clone(&translator));
     let drain = match config.limits.connection_age_ms {
         0 => Drain::new(),
@@ -479,7 +481,7 @@ async fn start_operations_listener(
     tasks: &mut JoinSet<()>,
 ) -> anyhow::Result<Option<SocketAddr>> {
     let Some(address) = config.operations_listen.0 else { return Ok(None) };
-    let operations = OperationsListener::bind(address).await?;
+    let operations = OperationsListener::bind(address)?;
     let address = operations.address();
     if !address.ip().is_loopback() {
         tracing::warn!(

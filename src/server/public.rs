@@ -114,13 +114,17 @@ impl Health for NodeHealth {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        check_service_name(request.get_ref())?;
+        // Unlike Check, Watch stays open for an unknown service.
+        let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
+        let is_known = check_service_name(request.get_ref()).is_ok();
+        let health_in = move |phase| if is_known { health_in(phase) } else { unknown };
         let guard = request.extensions().get::<Arc<ConnectionSlot>>().map(ConnectionSlot::watch);
-        let changes = unfold((self.0.clone(), None, guard), |(mut phases, last_sent, guard)| async move {
-            let is_news = |phase: Phase| Some(health_in(phase)) != last_sent;
-            let phase = *phases.wait_for(|phase| is_news(*phase) || phase.is_stopping()).await.ok()?;
-            is_news(phase).then(|| (Ok(health_in(phase)), (phases, Some(health_in(phase)), guard)))
-        });
+        let changes =
+            unfold((self.0.clone(), None, guard), move |(mut phases, last_sent, guard)| async move {
+                let is_news = |phase: Phase| Some(health_in(phase)) != last_sent;
+                let phase = *phases.wait_for(|phase| is_news(*phase) || phase.is_stopping()).await.ok()?;
+                is_news(phase).then(|| (Ok(health_in(phase)), (phases, Some(health_in(phase)), guard)))
+            });
         Ok(Response::new(changes.boxed()))
     }
 }

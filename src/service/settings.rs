@@ -34,6 +34,10 @@ pub struct RequestLimits {
     pub handshake_timeout_ms: u64,
     /// How long an upload may stall before the server aborts the call, in milliseconds. Default: 30 s.
     pub upload_idle_ms: u64,
+    /// How long an HTTP/1.1 connection to the API or the SQS endpoint may be idle, in milliseconds. A request fails if it
+    /// crosses the server's close, so keep this above the idle time of your load balancer. Default: 620 s, for Google's
+    /// 600 s.
+    pub http1_idle_ms: u64,
     /// The largest `max_in_flight_bytes` that a subscriber may request. Default: 256 MiB.
     #[serde(skip)]
     pub in_flight_bytes: u64,
@@ -92,6 +96,7 @@ impl Default for RequestLimits {
             message_bytes: 4000 << 10,
             request_bytes: bbq_api::REQUEST_BYTES_DEFAULT,
             upload_idle_ms: 30_000,
+            http1_idle_ms: bbq_transport::h2::H2Settings::default().http1_idle_ms,
             handshake_timeout_ms: 10_000,
             batch_items: 10_000,
             stream_keep_alive_ms: 30_000,

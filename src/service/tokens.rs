@@ -11,9 +11,10 @@ use bbq_api::reason::Reason;
 use bbq_api::status::InvalidField;
 use bbq_auth::Authenticator;
 use bbq_auth::identity::Grant;
-use bbq_auth::tokens::{CreateError, Plan, RevokeError, RotateError, Secret, Token, TokenTable};
+use bbq_auth::tokens::{
+    CreateError, Holder, Plan, RevokeError, RotateError, Secret, SubjectPattern, Token, TokenTable,
+};
 use bbq_broker::{BrokerError, Handle, wall_clock};
-use bbq_types::CertificatePattern;
 use tonic::Status;
 
 use super::validate::{UnsettledClock, settled_clock};
@@ -29,7 +30,7 @@ pub struct Tokens {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewToken {
     pub token: Token,
-    /// The bearer secret or the secret access key; empty for client certificates.
+    /// The bearer secret or the secret access key; empty for client certificates and JWTs.
     pub secret: String,
     /// Empty unless the token is an access key.
     pub access_key_id: String,
@@ -39,7 +40,8 @@ pub struct NewToken {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenKind {
     Bearer,
-    Certificate(CertificatePattern),
+    /// A client certificate or a JWT.
+    For(Holder),
     /// An access key for the SQS endpoint.
     Sqs {
         namespace: String,
@@ -70,7 +72,7 @@ impl Tokens {
         time_to_live: Option<Duration>,
         kind: TokenKind,
     ) -> Result<NewToken, TokenError> {
-        let TokenKind::Certificate(pattern) = kind else {
+        let TokenKind::For(holder) = kind else {
             let time_to_live = self.lifetime(time_to_live)?;
             let plan = |table: &TokenTable| {
                 let plan = match &kind {
@@ -87,9 +89,11 @@ impl Tokens {
             };
             return self.writer.commit(plan).await.map(to_new_token);
         };
+        if matches!(holder, Holder::Subject(_)) {
+            self.writer.broker.require_version("jwt_subject", SubjectPattern::SINCE).await?;
+        }
         let plan = |table: &TokenTable| {
-            let plan =
-                table.plan_create_for_certificate(pattern, name, grants, time_to_live, self.settled_now()?);
+            let plan = table.plan_create_for(holder, name, grants, time_to_live, self.settled_now()?);
             plan.map_err(|error| create_error(&error))
         };
         let token = self.writer.commit(plan).await?;
@@ -218,6 +222,8 @@ pub enum TokenError {
     Store(String),
     #[error(transparent)]
     Clock(#[from] UnsettledClock),
+    #[error(transparent)]
+    Broker(#[from] BrokerError),
 }
 
 impl From<TokenError> for Status {
@@ -230,6 +236,7 @@ impl From<TokenError> for Status {
             TokenError::TooMany(_) => Reason::TooManyTokens.status(message),
             TokenError::Store(_) => Reason::TokenNotStored.status(message),
             TokenError::Clock(error) => error.into(),
+            TokenError::Broker(error) => error.into(),
         }
     }
 }

@@ -125,6 +125,12 @@ def test_connect_es_receives_and_subscribes(site, url, queue, version):
     assert_empty(site, queue)
 
 
+@pytest.mark.parametrize("options", ["CONNECT HTTP1", "CONNECT HTTP3", "GRPC HTTP2"])
+def test_pythons_connectrpc_receives_and_subscribes_with_gzip(site, url, queue, options):
+    assert site.run(f"URL={url} QUEUE={queue} python '{PROGRAMS}/connect.py' {options}") == "received\nstreamed\n"
+    assert_empty(site, queue)
+
+
 @pytest.mark.parametrize("configuration", ["http2", "http3"])
 def test_envoy_passes_json_from_an_http1_client(site, queue, configuration):
     port = start_envoy(site, configuration, [f"{HOST}:{port}" for port in NODES.values()])

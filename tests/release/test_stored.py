@@ -116,6 +116,7 @@ def assert_complete(shell):
         assert ("@every 365d" in shell.run("bbq schedule list")) == (version >= 21)
         assert shell.json(f"bbq topic list {name}/")[0]["discard_unroutable"] == (version >= 22)
         assert name in shell.run("bbq token list")
+        assert (f"jwt:system:serviceaccount:{name}:*" in shell.run("bbq token list")) == (version >= 23)
         assert "42" in shell.json(f"bbq message show {name}/exports finished")[0]["result"]
         assert shell.json(f"bbq message show {name}/exports waiting")[0]["state"] != "succeeded"
         if version >= EVERY_TREE_SINCE:
@@ -188,6 +189,8 @@ def fill(shell, name):
         shell.run(f"bbq schedule create {name}/interval --cron '@every 365d' --queue {name}/ticks")
     if cluster_version(shell) >= 22:
         shell.run(f"bbq topic update {name}/events --discard-unroutable")
+    if cluster_version(shell) >= 23:
+        shell.run(f"bbq token create pods --for 'jwt:system:serviceaccount:{name}:*' --grant consume")
     if cluster_version(shell) >= EVERY_TREE_SINCE:
         shell.run(f"n={name}\n{FILL_PURGED}")
         # Paging can start a checkpoint, which would take the other namespace out of the journal.

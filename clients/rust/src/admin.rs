@@ -571,7 +571,7 @@ impl Client {
             name: name.to_owned(),
             grants,
             time_to_live: time_to_live.map(proto_duration),
-            sqs: None,
+            ..Default::default()
         };
         let response = self.create_token_from(request).await?;
         Ok((require_field(response.token)?, response.secret))

@@ -287,7 +287,7 @@ sections! {
              day, or were rotated and are still in use.";
         Counter bbq_client_certificates_refused_total()
             "Client certificates that failed verification in a TLS handshake.";
-        Counter bbq_jwt_key_fetches_failed_total() "Failed attempts to fetch the keys that verify JWTs.";
+        Counter bbq_jwt_key_fetches_failed_total() "Attempts to fetch the keys that verify JWTs, which failed or found no usable key.";
         Counter bbq_audit_lines_lost_total(reason)
             "Audit log lines lost: `write` (the write failed) or `slow` (the buffer was full).";
         Counter bbq_audit_lines_suppressed_total()

@@ -239,7 +239,9 @@ impl Rejection {
                     .to_owned(),
             },
             Self::BadJwt(problem) => format!("invalid JWT: {problem}"),
-            Self::UnknownJwtKey => "invalid JWT: the issuer has no key with its `kid` (jwt.keys)".to_owned(),
+            Self::UnknownJwtKey => {
+                "invalid JWT: no key of the issuer has signed it; check its `kid`, and jwt.keys".to_owned()
+            }
             Self::JwtKeysUnavailable => {
                 "cannot fetch the key for this JWT (jwt.keys); retry, or check the server log".to_owned()
             }

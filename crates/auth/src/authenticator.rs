@@ -60,7 +60,7 @@ impl Authenticator {
         if token.contains('.')
             && let Some(jwts) = &self.jwts
         {
-            return Ok(match jwts.cached_identity(token, now) {
+            return Ok(match jwts.cached_identity(token, &self.table, now)? {
                 Some(identity) => Credentials::Verified(identity),
                 None => Credentials::UnverifiedJwt(token.to_owned()),
             });
@@ -74,7 +74,11 @@ impl Authenticator {
         match credentials {
             Credentials::Verified(identity) => Ok(identity),
             Credentials::UnverifiedJwt(jwt) => {
-                self.jwts.as_ref().ok_or(Rejection::BadToken)?.verify(&jwt, owner, self.clock).await
+                self.jwts
+                    .as_ref()
+                    .ok_or(Rejection::BadToken)?
+                    .verify(&jwt, &self.table, owner, self.clock)
+                    .await
             }
         }
     }

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 pub struct AbortSignal {
     cancelled: CancellationToken,
     reason: Arc<OnceLock<Rejection>>,
+    parent_reason: Option<Arc<OnceLock<Rejection>>>,
 }
 
 impl PartialEq for AbortSignal {
@@ -21,6 +22,16 @@ impl PartialEq for AbortSignal {
 impl Eq for AbortSignal {}
 
 impl AbortSignal {
+    /// A signal that is aborted with this one, and can also be aborted alone.
+    pub(super) fn child(&self) -> Self {
+        let parent_reason = Some(Arc::clone(&self.reason));
+        Self { cancelled: self.cancelled.child_token(), reason: Arc::default(), parent_reason }
+    }
+
+    pub(super) fn is_child_of(&self, other: &Self) -> bool {
+        self.parent_reason.as_ref().is_some_and(|reason| Arc::ptr_eq(reason, &other.reason))
+    }
+
     /// Aborts every call that uses this signal. The first reason wins.
     pub fn abort(&self, reason: Rejection) {
         // Store the reason before waking the calls that read it.
@@ -42,6 +53,6 @@ impl AbortSignal {
     /// The reason for the abort, or `None` before it.
     #[must_use]
     pub fn reason(&self) -> Option<&Rejection> {
-        self.reason.get()
+        self.reason.get().or_else(|| self.parent_reason.as_ref()?.get())
     }
 }

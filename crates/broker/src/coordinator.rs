@@ -491,6 +491,11 @@ impl Coordinator {
             Request::ListTopics { page_request, reply } => {
                 prepare_response(reply, Ok(topics::list(state, &page_request)))
             }
+            Request::RequireVersion { feature, required, reply } => {
+                let current = state.engine().version();
+                let refusal = BrokerError::VersionTooLow { feature, required, current };
+                prepare_response(reply, if current < required { Err(refusal) } else { Ok(()) })
+            }
             Request::ChangeTokens { changes, reply } => tokens::change(state, batch, changes, reply),
             Request::ForceTokens { changes, reply } => tokens::force(state, batch, changes, reply),
             Request::StartBackup { reply } if self.streams.is_draining() => {

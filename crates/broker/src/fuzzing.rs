@@ -237,6 +237,7 @@ impl Listener {
             }
             Request::IsRepeat { reply, .. } => _ = reply.send(Ok(false)),
             Request::ReceiveTimeout(_)
+            | Request::RequireVersion { .. }
             | Request::ChangeTokens { .. }
             | Request::ForceTokens { .. }
             | Request::History { .. }

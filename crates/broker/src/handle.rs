@@ -12,9 +12,9 @@ use bbq_api::buffers::WeakReservation;
 use bbq_store::LogKey;
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
-    Content, FoundIds, LeaseOwnerId, PackedAttributes, ProducerRequest, Published, QueueId, QueueName,
-    QueueSettings, Receipt, ReceiptFailure, RoutingKey, RowChange, RowTable, ScheduleName, Sequence,
-    SmallList, Timestamp, TopicName,
+    ClusterVersion, Content, FoundIds, LeaseOwnerId, PackedAttributes, ProducerRequest, Published, QueueId,
+    QueueName, QueueSettings, Receipt, ReceiptFailure, RoutingKey, RowChange, RowTable, ScheduleName,
+    Sequence, SmallList, Timestamp, TopicName,
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -250,6 +250,8 @@ requests! {
     /// Deletes a schedule. Fails unless it publishes to `queue`.
     DeleteSchedule => pub fn delete_schedule(name: ScheduleName, queue: QueueName) -> ();
 
+    /// Fails unless the cluster version allows `feature`. The version never falls, so a success stays true.
+    RequireVersion => pub fn require_version(feature: &'static str, required: ClusterVersion) -> ();
     /// Writes and deletes access tokens atomically. When it returns, [`tokens`](Self::tokens) has the change.
     ChangeTokens => pub fn change_tokens(changes: Vec<RowChange>) -> ();
     /// Like `change_tokens`, but also at the memory limit. For the admin token that an operator recovers.

@@ -19,6 +19,9 @@ use crate::global_args::GlobalArgs;
 use crate::output::{Column, Output, print_stderr};
 use crate::record::{self, format_timestamp, json_object};
 
+/// Marks the value of `--for` as the subject of JWTs.
+const SUBJECT_PREFIX: &str = "jwt:";
+
 #[derive(Debug, Subcommand)]
 pub enum TokenCall {
     /// Create a token; its secret is shown only now
@@ -49,12 +52,13 @@ pub struct CreateTokenArgs {
     #[arg(long = "grant", value_name = "GRANT", value_parser = grant, required_unless_present = "sqs")]
     grants: Vec<proto::Grant>,
     /// Instead of a secret, accept client certificates with this SPIFFE ID or DNS name, such as
-    /// 'spiffe://prod/ns/mail/*' or '*.example.com'
+    /// 'spiffe://prod/ns/mail/*' or '*.example.com', or JWTs with this subject, such as
+    /// 'jwt:system:serviceaccount:mail:*'
     #[arg(long = "for", value_name = "PATTERN",
         value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    certificate: Option<String>,
+    holder: Option<String>,
     /// Create an access key for the SQS endpoint; without --grant, it manages the queues of its namespace
-    #[arg(long, conflicts_with = "certificate")]
+    #[arg(long, conflicts_with = "holder")]
     sqs: bool,
     /// The namespace of the SQS key's queues [default: the default namespace]
     #[arg(long, value_name = "NAME", requires = "sqs")]
@@ -73,7 +77,7 @@ impl TokenCall {
     async fn call(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
-            Self::Create(CreateTokenArgs { name, mut grants, ttl, certificate: None, sqs, namespace }) => {
+            Self::Create(CreateTokenArgs { name, mut grants, ttl, holder: None, sqs, namespace }) => {
                 if grants.is_empty() {
                     let queue_pattern = namespace.as_ref().map_or_default(|name| format!("{name}/*"));
                     grants.push(proto::Grant { permission: proto::Permission::Manage.into(), queue_pattern });
@@ -93,9 +97,23 @@ impl TokenCall {
                     &created.secret,
                 )
             }
-            Self::Create(CreateTokenArgs { name, grants, ttl, certificate: Some(pattern), .. }) => {
-                let token = client.create_token_for(&pattern, &name, grants, ttl).await?;
-                let text = format!("token {} accepts client certificates that match {pattern}", token.id);
+            Self::Create(CreateTokenArgs { name, grants, ttl, holder: Some(pattern), .. }) => {
+                let time_to_live = ttl.map(to_proto_duration);
+                let mut request =
+                    proto::CreateTokenRequest { name, grants, time_to_live, ..Default::default() };
+                let callers = match pattern.strip_prefix(SUBJECT_PREFIX) {
+                    Some("") => anyhow::bail!("--for {SUBJECT_PREFIX} needs a subject after the colon"),
+                    Some(subject) => {
+                        subject.clone_into(&mut request.jwt_subject);
+                        "JWTs"
+                    }
+                    None => {
+                        request.certificate_name.clone_from(&pattern);
+                        "client certificates"
+                    }
+                };
+                let token = client.create_token_from(request).await?.token.unwrap_or_default();
+                let text = format!("token {} accepts {callers} that match {pattern}", token.id);
                 output.print_result(text, &token_json(&token).into())
             }
             Self::Rotate { id, overlap } => {
@@ -188,6 +206,7 @@ fn holder(token: &proto::Token) -> String {
     match &token.sqs {
         Some(sqs) if sqs.namespace.is_empty() => "SQS".to_owned(),
         Some(sqs) => format!("SQS in {}", sqs.namespace),
-        None => token.certificate_name.clone(),
+        None if token.jwt_subject.is_empty() => token.certificate_name.clone(),
+        None => format!("{SUBJECT_PREFIX}{}", token.jwt_subject),
     }
 }

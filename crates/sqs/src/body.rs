@@ -23,8 +23,9 @@ use tonic::body::Body;
 
 use super::error::{Error, ErrorKind};
 
-/// The largest request. Escaping can triple the size of a message, which has at most 1 MiB.
-const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// The largest request. A message has at most 1 MiB. JSON can spell each byte with six, as Go's does for `<`, and base64
+/// adds a third to a binary attribute.
+const REQUEST_BYTES_MAX: usize = 9 << 20;
 /// The largest body that needs no reservation.
 const SMALL_BYTES: usize = 16 << 10;
 /// How many copies of a body exist at once: as received, decoded, and encoded again.

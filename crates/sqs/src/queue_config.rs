@@ -24,7 +24,7 @@ pub(super) const DELAY_MAX: u32 = 900;
 /// The account in every URL and ARN. The key decides which queues they refer to.
 pub(super) const ACCOUNT: &str = "000000000000";
 /// The prefix of the labels and message attributes that the endpoint keeps for itself.
-pub(super) const RESERVED_PREFIX: &str = "sqs:";
+pub(super) const RESERVED_PREFIX: &str = bbq_types::SQS_PREFIX;
 pub(super) const FIFO_SUFFIX: &str = ".fifo";
 /// The largest message, and the largest batch.
 pub(super) const MESSAGE_BYTES_MAX: u32 = 1 << 20;

@@ -175,8 +175,13 @@ impl Call {
             |key: &str| message.attributes.get(key).filter(|text| text.chars().all(is_xml_char)).cloned();
         let stored_number = |key| stored(key).and_then(|text| text.parse::<u64>().ok());
         let source = stored("bbq-dead-letter-queue");
-        let sent_at = milliseconds(delivery.published_at.unwrap_or_default()).to_string();
-        let id = stored(ID_KEY).filter(|id| is_id_of(id, &message.body)).unwrap_or_else(|| {
+        let published_at = milliseconds(delivery.published_at.unwrap_or_default());
+        // A redriven message counts as new. An earlier mark was copied from another message.
+        let redriven_at = stored(bbq_types::SQS_REDRIVEN_AT).and_then(|text| text.parse::<i64>().ok());
+        let redriven_at = redriven_at.filter(|&at| at >= published_at);
+        let sent_at = redriven_at.unwrap_or(published_at).to_string();
+        let own_id = stored(ID_KEY).filter(|id| redriven_at.is_none() && is_id_of(id, &message.body));
+        let id = own_id.unwrap_or_else(|| {
             let sequence = stored_number("bbq-dead-letter-sequence").unwrap_or(delivery.sequence);
             let salt = if message.deduplication_id.is_empty() { &sent_at } else { &message.deduplication_id };
             derived_id(source.as_ref().unwrap_or(&name.full()), sequence, salt)

@@ -168,9 +168,10 @@ pub struct OperationsListener {
 }
 
 impl OperationsListener {
-    pub async fn bind(address: SocketAddr) -> Result<Self, ListenError> {
+    pub fn bind(address: SocketAddr) -> Result<Self, ListenError> {
         let listen_error = |error| ListenError { address, error };
-        let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+        let listener = bbq_transport::socket::bind_tcp(address).map_err(io::Error::other);
+        let listener = listener.and_then(TcpListener::from_std).map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
         Ok(Self { listener, address })
     }
@@ -349,8 +350,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_bind_error_names_the_address_and_the_setting() {
-        let taken = OperationsListener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let error = OperationsListener::bind(taken.address()).await.unwrap_err().to_string();
+        let taken = OperationsListener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let error = OperationsListener::bind(taken.address()).unwrap_err().to_string();
         assert!(error.contains(&taken.address().to_string()), "{error}");
         assert!(error.contains("operations_listen"), "{error}");
     }

@@ -5,14 +5,17 @@
 //! Invariants: a slow or unreachable collector never delays a call. The buffer is bounded, and spans that do
 //! not fit or cannot be sent are dropped and counted.
 
+use std::env;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use anyhow::{Context as _, bail, ensure};
 use http::{HeaderMap, Uri};
 use metrics::Counter;
 use opentelemetry::propagation::{Extractor, TextMapPropagator as _};
 use opentelemetry::trace::{SpanContext, SpanKind, Status, TraceContextExt as _};
 use opentelemetry::{Context, InstrumentationScope, KeyValue};
-use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithExportConfig as _, WithTonicConfig as _};
+use opentelemetry_otlp::{SpanExporter, WithExportConfig as _, WithTonicConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{
@@ -22,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::ClientTlsConfig;
+use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
 /// The `[tracing]` section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,15 +99,17 @@ pub struct Exporter {
     task: JoinHandle<()>,
 }
 
-/// Starts the export task. Returns `None` if no endpoint is configured.
-pub fn start(settings: &TraceSettings) -> Result<Option<(Spans, Exporter)>, ExporterBuildError> {
+/// Starts the export task. Returns `None` if no endpoint is configured, or `OTEL_SDK_DISABLED` is true.
+pub fn start(settings: &TraceSettings) -> anyhow::Result<Option<(Spans, Exporter)>> {
     let endpoint = &settings.otlp_endpoint;
-    if endpoint.is_empty() {
+    let is_disabled =
+        env::var("OTEL_SDK_DISABLED").is_ok_and(|value| value.trim().eq_ignore_ascii_case("true"));
+    if endpoint.is_empty() || is_disabled {
         return Ok(None);
     }
     let mut builder = SpanExporter::builder().with_tonic().with_endpoint(endpoint);
     if endpoint.starts_with("https:") {
-        builder = builder.with_tls_config(ClientTlsConfig::new().with_enabled_roots());
+        builder = builder.with_tls_config(tls_config()?);
     }
     let mut collector = builder.build()?;
     collector.set_resource(&resource());
@@ -113,6 +118,33 @@ pub fn start(settings: &TraceSettings) -> Result<Option<(Spans, Exporter)>, Expo
     let shutdown = CancellationToken::new();
     let task = tokio::spawn(export_batches(receiver, collector, dropped.clone(), shutdown.clone()));
     Ok(Some((Spans { buffer, dropped }, Exporter { shutdown, task })))
+}
+
+/// Reads the certificates that OpenTelemetry's variables name, which its exporter does not do.
+fn tls_config() -> anyhow::Result<ClientTlsConfig> {
+    let config = match read_pem_variable("CERTIFICATE")? {
+        Some(roots) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(roots)),
+        None => ClientTlsConfig::new().with_enabled_roots(),
+    };
+    match (read_pem_variable("CLIENT_CERTIFICATE")?, read_pem_variable("CLIENT_KEY")?) {
+        (Some(certificate), Some(key)) => Ok(config.identity(Identity::from_pem(certificate, key))),
+        (None, None) => Ok(config),
+        _ => bail!(
+            "set both OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE and OTEL_EXPORTER_OTLP_CLIENT_KEY, or neither"
+        ),
+    }
+}
+
+/// Reads the file in the exporter's variable that ends with `suffix`. The one for traces wins over the general one.
+fn read_pem_variable(suffix: &str) -> anyhow::Result<Option<String>> {
+    for name in [format!("OTEL_EXPORTER_OTLP_TRACES_{suffix}"), format!("OTEL_EXPORTER_OTLP_{suffix}")] {
+        let Some(path) = env::var_os(&name).filter(|path| !path.is_empty()) else { continue };
+        let source = || format!("{} ({name})", path.display());
+        let text = bbq_os::text_file::read_pem(Path::new(&path)).with_context(source)?;
+        ensure!(text.contains("-----BEGIN "), "{} is not a PEM file", source());
+        return Ok(Some(text));
+    }
+    Ok(None)
 }
 
 /// Describes this process, from `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES`.

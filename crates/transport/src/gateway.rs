@@ -56,9 +56,6 @@ pub(crate) const API_BUFFER_BYTES: usize = 16 << 10;
 /// The same on the other ports, whose requests have cookies or long URLs.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// How long a program's connection may be idle. Libraries and proxies keep idle connections for up to a minute, and a
-/// request fails if it crosses the server's close.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a drain waits for a connection's next request. HTTP/1.1 has no GOAWAY, so only a response can tell a client
 /// to reconnect without the risk of failing a request.
 const LAST_REQUEST_WAIT: Duration = Duration::from_secs(1);
@@ -265,11 +262,12 @@ impl Connection {
         S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>> + Clone,
     {
         let handshake_timeout = Duration::from_millis(self.settings.handshake_timeout_ms);
+        let idle = Duration::from_millis(self.settings.http1_idle_ms);
         // hyper's timeout for the headers also covers the idle time before them.
         let (idle_timeout, buffer_bytes) = match self.peer.transport {
             Transport::Web => (handshake_timeout, BUFFER_BYTES),
-            Transport::Sqs => (IDLE_TIMEOUT, BUFFER_BYTES),
-            _ => (IDLE_TIMEOUT, API_BUFFER_BYTES),
+            Transport::Sqs => (idle, BUFFER_BYTES),
+            _ => (idle, API_BUFFER_BYTES),
         };
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(idle_timeout).max_buf_size(buffer_bytes);
@@ -425,7 +423,7 @@ mod tests {
         exchange(&mut client, REQUEST).await;
         let started = tokio::time::Instant::now();
         assert_eq!(exchange(&mut client, &REQUEST[..20]).await, "");
-        assert_eq!(started.elapsed(), IDLE_TIMEOUT);
+        assert_eq!(started.elapsed().as_millis(), u128::from(H2Settings::default().http1_idle_ms));
     }
 
     #[tokio::test(start_paused = true)]

@@ -91,13 +91,25 @@ pub fn bind_pair(address: SocketAddr) -> Result<BoundPair, BindError> {
     Err(BindError::NoFreePort { address })
 }
 
+/// Creates a socket, and returns the address to bind it to. `[::]` takes IPv4 too, and only that if the kernel has no
+/// IPv6.
+fn open(address: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<(Socket, SocketAddr)> {
+    let socket = match Socket::new(Domain::for_address(address), kind, Some(protocol)) {
+        Err(_) if address.ip() == std::net::Ipv6Addr::UNSPECIFIED => {
+            return open((std::net::Ipv4Addr::UNSPECIFIED, address.port()).into(), kind, protocol);
+        }
+        socket => socket?,
+    };
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    Ok((socket, address))
+}
+
 /// Binds a non-blocking TCP listener.
 pub fn bind_tcp(address: SocketAddr) -> Result<TcpListener, BindError> {
     let listen = || {
-        let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-        if address.is_ipv6() {
-            socket.set_only_v6(false)?;
-        }
+        let (socket, address) = open(address, Type::STREAM, Protocol::TCP)?;
         // A restarted server must not wait for its old connections' TIME_WAIT.
         socket.set_reuse_address(true)?;
         socket.set_nonblocking(true)?;
@@ -112,10 +124,7 @@ pub fn bind_tcp(address: SocketAddr) -> Result<TcpListener, BindError> {
 /// [`quic::endpoint`](crate::quic::endpoint).
 pub fn bind_udp(address: SocketAddr) -> Result<UdpSocket, BindError> {
     let bind = || {
-        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-        if address.is_ipv6() {
-            socket.set_only_v6(false)?;
-        }
+        let (socket, address) = open(address, Type::DGRAM, Protocol::UDP)?;
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
         Ok(socket.into())

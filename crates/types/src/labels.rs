@@ -7,6 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+/// The prefix of the labels and the attributes that belong to the SQS endpoint.
+pub const SQS_PREFIX: &str = "sqs:";
+/// The attribute with the time of a message's latest redrive, in milliseconds since the Unix epoch.
+pub const SQS_REDRIVEN_AT: &str = "sqs:redriven-at";
+
 /// The labels of a queue, ordered by key. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Labels(Option<Arc<BTreeMap<String, String>>>);

@@ -60,7 +60,7 @@ pub use job::{
     AckResult, ExpiryKey, FoundIds, IdChange, IdRecord, Location, MessageOutcome, OUTCOME_OVERHEAD_BYTES,
     OutcomeKind, PROGRESS_BYTES_MAX, PayloadPosition, PurgedRange, RESULT_BYTES_MAX, TakenIds,
 };
-pub use labels::{LabelChange, LabelError, Labels};
+pub use labels::{LabelChange, LabelError, Labels, SQS_PREFIX, SQS_REDRIVEN_AT};
 pub use lane::{HeavyKeys, Lane, LaneKind, Position};
 pub use lease::{
     Consumer, Credit, DelayCause, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease,

@@ -13,7 +13,8 @@ use bbq_api::rejection::Rejection;
 use bbq_auth::Authenticator;
 use bbq_limits::{Permit, ReceiveWindow};
 use bbq_transport::PeerInfo;
-use bbq_types::Owner;
+use bbq_transport::origin::ForwardedCertificate;
+use bbq_types::{CertificateNames, Owner};
 use bytes::Bytes;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
@@ -36,6 +37,8 @@ pub(super) struct CallBuffers {
     authenticator: Arc<Authenticator>,
     /// The call's `authorization`. Most calls are small, and never need to know whose it is.
     credentials: HeaderMap,
+    /// Only a gRPC call can have one.
+    certificate: Option<CertificateNames>,
     kind: RequestKind,
     address: Option<SocketAddr>,
     window: Option<Arc<ReceiveWindow>>,
@@ -44,7 +47,9 @@ pub(super) struct CallBuffers {
 impl CallBuffers {
     pub(super) fn new(pool: Arc<BufferPool>, authenticator: Arc<Authenticator>, head: &Parts) -> Self {
         let authorization = head.headers.get_all(AUTHORIZATION).iter();
+        let forwarded = head.extensions.get::<ForwardedCertificate>().map(|names| names.0.clone());
         Self {
+            certificate: forwarded.or_else(|| head.extensions.get::<PeerInfo>()?.certificate.clone()),
             pool,
             authenticator,
             credentials: HeaderMap::from_iter(authorization.map(|value| (AUTHORIZATION, value.clone()))),
@@ -56,7 +61,8 @@ impl CallBuffers {
 
     /// Whose share the call uses. This is not authorization: the leader checks the token again.
     pub(super) async fn owner(&self) -> Result<Owner, Rejection> {
-        let credentials = self.authenticator.identify_caller(&self.credentials, None, None)?;
+        let credentials =
+            self.authenticator.identify_caller(&self.credentials, None, self.certificate.as_ref())?;
         Ok(self.authenticator.verify(credentials, &Owner::from_address(self.address)).await?.owner.clone())
     }
 

@@ -21,7 +21,8 @@ use bbq_transport::PeerInfo;
 use bbq_transport::body::{FramePoll, text_response};
 use bytes::Bytes;
 use futures_util::future::{self, BoxFuture, FutureExt as _};
-use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
+use http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE};
+use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::Full;
@@ -33,11 +34,12 @@ use tonic::body::Body;
 
 use super::bounds::RequestBounds;
 use super::buffers::CallBuffers;
-use super::escape;
 use super::response::{EnvelopeCache, end_of_stream_envelope, envelope, error_json, error_response};
 use super::schema::{Schema, protobuf_to_json};
 use super::upload::{Codec, ConnectRequest, ErrorSlot, Framing, to_grpc_body};
+use super::{escape, gzip};
 
+const GRPC_ENCODING_HEADER: &str = "grpc-encoding";
 const TIMEOUT_HEADER: &str = "connect-timeout-ms";
 /// The headers that reach the gRPC call, besides the timeout. A proxy's `x-forwarded-client-cert` must not.
 const FORWARDED_HEADERS: [&str; 6] =
@@ -125,32 +127,13 @@ impl Translator {
         framing: Framing,
     ) -> Result<Response<Body>, Status> {
         let (mut head, body) = request.into_parts();
-        let is_public = method.parent_service().package_name() != API_PACKAGE;
-        if head.headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
-            return Err(InvalidField::new(
-                "content-encoding",
-                "requests cannot be compressed; turn that off",
-            )
-            .into());
-        }
+        // An outer compression of envelopes is not part of the protocol, so it fails as a malformed envelope.
+        let encoding_header =
+            if framing == Framing::None { "content-encoding" } else { "connect-content-encoding" };
+        let is_gzip = gzip::is_named_in(&head.headers, encoding_header)? && !method.is_client_streaming();
+        let expected = self.expect(&mut head, method, codec, framing, is_gzip);
         // It lasts until the response begins, also on a follower.
-        let reservation = Reservation::default();
-        head.extensions.insert(reservation.clone());
-        let expected = ConnectRequest {
-            reservation: reservation.clone(),
-            codec,
-            framing,
-            descriptor: method.input(),
-            declared_bytes: head
-                .headers
-                .get(CONTENT_LENGTH)
-                .and_then(|value| value.to_str().ok()?.parse().ok()),
-            bounds: if is_public {
-                RequestBounds { bytes: PUBLIC_REQUEST_BYTES, ..self.bounds }
-            } else {
-                self.bounds
-            },
-        };
+        let reservation = expected.reservation.clone();
         head.headers = grpc_metadata(&head.headers)?;
         if let Some(peer) = head.extensions.get_mut::<PeerInfo>() {
             peer.certificate = None;
@@ -172,15 +155,78 @@ impl Translator {
             descriptor: method.output(),
             codec,
             framing,
-            is_public,
+            is_public: is_public(method),
             unsent: None,
         };
         Box::new(response).begin().await
     }
 
+    /// Whether a gRPC request asks for a compression, and so must go through [`Self::inflate`].
+    #[must_use]
+    pub fn is_compressed_grpc(headers: &HeaderMap) -> bool {
+        headers.get(GRPC_ENCODING_HEADER).is_some_and(|encoding| encoding != "identity")
+    }
+
+    /// Makes a gRPC call with `call`, and inflates its request within the same limits as a Connect request.
+    ///
+    /// # Errors
+    /// Those of `call`.
+    pub async fn inflate<E, F: Future<Output = Result<Response<Body>, E>>>(
+        &self,
+        request: Request<Body>,
+        call: impl FnOnce(Request<Body>) -> F,
+    ) -> Result<Response<Body>, E> {
+        let is_gzip = gzip::is_named_in(request.headers(), GRPC_ENCODING_HEADER).unwrap_or_default();
+        let method = self.schema.method(request.uri().path());
+        // The service refuses any other compression as gRPC prescribes.
+        let Some(method) = method.filter(|method| is_gzip && !method.is_client_streaming()) else {
+            return call(request).await;
+        };
+        let (mut head, body) = request.into_parts();
+        let expected = self.expect(&mut head, &method, Codec::Proto, Framing::Envelope, is_gzip);
+        let _reservation = expected.reservation.clone();
+        head.headers.remove(GRPC_ENCODING_HEADER);
+        head.headers.remove(CONTENT_LENGTH);
+        let buffers = CallBuffers::new(Arc::clone(&self.pool), Arc::clone(&self.authenticator), &head);
+        let error_slot = ErrorSlot::default();
+        let body = to_grpc_body(body, expected, Arc::new(buffers), Arc::clone(&error_slot));
+        let response = call(Request::from_parts(head, body)).await?;
+        Ok(error_slot.get().map_or(response, |status| status.clone().into_http()))
+    }
+
+    /// Describes the body of a request, and gives the request a reservation.
+    fn expect(
+        &self,
+        head: &mut Parts,
+        method: &MethodDescriptor,
+        codec: Codec,
+        framing: Framing,
+        is_gzip: bool,
+    ) -> ConnectRequest {
+        let reservation = Reservation::default();
+        head.extensions.insert(reservation.clone());
+        let bytes = if is_public(method) { PUBLIC_REQUEST_BYTES } else { self.bounds.bytes };
+        ConnectRequest {
+            reservation,
+            codec,
+            framing,
+            is_gzip,
+            descriptor: method.input(),
+            declared_bytes: head
+                .headers
+                .get(CONTENT_LENGTH)
+                .and_then(|value| value.to_str().ok()?.parse().ok()),
+            bounds: RequestBounds { bytes, ..self.bounds },
+        }
+    }
+
     fn error_envelope(&self, status: &Status) -> Bytes {
         end_of_stream_envelope(&json!({ "error": error_json(status, &self.schema) }))
     }
+}
+
+fn is_public(method: &MethodDescriptor) -> bool {
+    method.parent_service().package_name() != API_PACKAGE
 }
 
 /// A page from another site can send none of these, because they require a CORS preflight, which this server never

@@ -13,6 +13,7 @@ mod call;
 mod escape;
 mod files;
 mod guard;
+mod gzip;
 mod login;
 mod response;
 mod schema;

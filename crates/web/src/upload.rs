@@ -1,4 +1,4 @@
-//! Converts the body of a Connect request to a gRPC request body.
+//! Converts the body of a Connect request, or of a compressed gRPC request, to a plain gRPC request body.
 //!
 //! Invariants: the body is read lazily, when the service polls the body, so a caller that fails
 //! authentication cannot make the server buffer it.
@@ -25,12 +25,16 @@ use tonic::body::Body;
 
 use super::bounds::{self, RequestBounds};
 use super::buffers::{CallBuffers, UNRESERVED_BYTES_MAX};
+use super::gzip;
 use super::response::envelope;
 use super::schema::json_to_grpc_message;
 
 /// The size of the largest request that is converted directly on the async runtime, in bytes. Converting a
 /// larger request there would delay other tasks, including Raft heartbeats.
 const INLINE_CONVERSION_BYTES_MAX: usize = 16 << 10;
+
+/// The flags of an envelope whose message is compressed.
+const COMPRESSED_FLAG: u8 = 1;
 
 /// Converts all large requests on its one blocking thread, so that each reuses the memory of the last. The allocator
 /// keeps freed memory for the thread's arena, so the threads of a pool would each add a conversion's peak.
@@ -66,6 +70,8 @@ pub(super) enum Framing {
 pub(super) struct ConnectRequest {
     pub(super) codec: Codec,
     pub(super) framing: Framing,
+    /// Whether its message may be compressed.
+    pub(super) is_gzip: bool,
     pub(super) descriptor: MessageDescriptor,
     /// Its `content-length`.
     pub(super) declared_bytes: Option<usize>,
@@ -90,7 +96,7 @@ pub(super) fn to_grpc_body(
     buffers: Arc<CallBuffers>,
     error_slot: ErrorSlot,
 ) -> Body {
-    if request.codec == Codec::Proto && request.framing == Framing::Envelope {
+    if request.codec == Codec::Proto && request.framing == Framing::Envelope && !request.is_gzip {
         // These envelopes are gRPC's messages.
         return body;
     }
@@ -149,11 +155,21 @@ impl BodyReader {
     }
 
     async fn into_grpc_message(mut self: Box<Self>) -> Result<(Frame<Bytes>, Box<Self>), Status> {
-        if self.buffer.len() <= INLINE_CONVERSION_BYTES_MAX {
+        let inflated_bytes = if self.is_compressed() { gzip::declared_length(&self.buffer) } else { 0 };
+        let length = self.buffer.len().max(inflated_bytes);
+        if length > self.request.bounds.bytes {
+            return Err(oversize(self.request.bounds.bytes));
+        }
+        if length > self.reserved_bytes {
+            self.buffer.shrink_to_fit();
+            let reserved = self.buffers.reserve_request(&self.request.reservation, length, length);
+            Box::pin(reserved).await.map_err(|rejection| rejection.status())?;
+        }
+        if length <= INLINE_CONVERSION_BYTES_MAX {
             return self.convert();
         }
         self.buffer.shrink_to_fit();
-        self.request.reservation.shrink_to(self.buffer.len() as u64);
+        self.request.reservation.shrink_to(length as u64);
         let owner = self.buffers.owner().await.map_err(|rejection| rejection.status())?;
         let permit = timeout(CONVERSION_WAIT_MAX, CONVERSION_LOCK.acquire(&owner, 1)).await.map_err(|_| {
             Reason::TooManyUploads.status(format!(
@@ -169,13 +185,24 @@ impl BodyReader {
         conversion.await.unwrap_or_else(|error| Err(Status::from_error(error.into())))
     }
 
+    /// An envelope says so itself, and an empty body is never compressed.
+    fn is_compressed(&self) -> bool {
+        let first = self.buffer.first();
+        self.request.is_gzip
+            && first.is_some_and(|&flags| self.request.framing == Framing::None || flags == COMPRESSED_FLAG)
+    }
+
     fn convert(mut self: Box<Self>) -> Result<(Frame<Bytes>, Box<Self>), Status> {
+        let is_compressed = self.is_compressed();
         let buffer = Bytes::from(std::mem::take(&mut self.buffer));
         let ConnectRequest { codec, framing, descriptor, .. } = &self.request;
-        let message = match framing {
+        let mut message = match framing {
             Framing::None => buffer,
-            Framing::Envelope => strip_envelope(buffer)?,
+            Framing::Envelope => strip_envelope(buffer, is_compressed)?,
         };
+        if is_compressed {
+            message = gzip::inflate(&message)?.into();
+        }
         let converted = match codec {
             Codec::Proto => envelope(0, &message),
             Codec::Json => {
@@ -187,14 +214,14 @@ impl BodyReader {
     }
 }
 
-/// Extracts the JSON from a body that must consist of exactly one envelope.
-fn strip_envelope(mut buffer: Bytes) -> Result<Bytes, Status> {
+/// Extracts the message from a body that must consist of exactly one envelope.
+fn strip_envelope(mut buffer: Bytes, is_compressed: bool) -> Result<Bytes, Status> {
     let invalid_request = |problem: &str| Err(InvalidField::new("request", problem).into());
     let Some((&[flags, ref length @ ..], json)) = buffer.split_first_chunk::<PREFIX_LEN>() else {
         return invalid_request("must be an envelope: a byte of flags, 4 bytes of length, JSON");
     };
-    if flags != 0 {
-        return invalid_request("the envelope flags must be 0; compression is not supported");
+    if flags != 0 && !is_compressed {
+        return invalid_request("the envelope flags must be 0, or 1 with `connect-content-encoding: gzip`");
     }
     if usize::try_from(u32::from_be_bytes(*length)) != Ok(json.len()) {
         return invalid_request("must be exactly one envelope of the declared length");

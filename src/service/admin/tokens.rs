@@ -1,7 +1,7 @@
 //! The token RPCs of `AdminService`. Their handlers have already required the ADMIN permission.
 
 use bbq_auth::identity::{Grant, QueuePattern};
-use bbq_auth::tokens::Token;
+use bbq_auth::tokens::{Holder, SubjectPattern, Token};
 use bbq_types::{CertificatePattern, Millis, Permission, QueueName};
 use tonic::Status;
 
@@ -20,7 +20,8 @@ impl Services {
         caller: &Caller,
         request: proto::CreateTokenRequest,
     ) -> Result<proto::CreateTokenResponse, Status> {
-        let proto::CreateTokenRequest { name, grants, time_to_live, certificate_name, sqs } = request;
+        let proto::CreateTokenRequest { name, grants, time_to_live, certificate_name, sqs, jwt_subject } =
+            request;
         if name.is_empty() || name.len() > 128 {
             return Err(
                 InvalidField::new("name", format!("must be 1 to 128 bytes, got {}", name.len())).into()
@@ -39,19 +40,21 @@ impl Services {
         let grants = grants.into_iter().enumerate().map(parse_grant).collect::<Result<Vec<_>, _>>()?;
         let time_to_live =
             time_to_live.map(|time_to_live| validate::duration("time_to_live", time_to_live)).transpose()?;
-        let pattern = (!certificate_name.is_empty()).then(|| certificate_name.parse::<CertificatePattern>());
-        let pattern =
-            pattern.transpose().map_err(|error| InvalidField::new("certificate_name", error.to_string()))?;
+        let holder = parse_holder(&certificate_name, &jwt_subject)?;
         caller.audit.set_request(&[describe_grants(&grants)]);
-        let kind = match (pattern, sqs) {
+        let kind = match (holder, sqs) {
             (None, None) => TokenKind::Bearer,
-            (Some(pattern), None) => TokenKind::Certificate(pattern),
+            (Some(holder), None) => TokenKind::For(holder),
             (None, Some(proto::SqsAccess { namespace })) => {
                 check_sqs_access(&namespace, &grants)?;
                 TokenKind::Sqs { namespace }
             }
             (Some(_), Some(_)) => {
-                return Err(InvalidField::new("sqs", "cannot be combined with certificate_name").into());
+                return Err(InvalidField::new(
+                    "sqs",
+                    "cannot be combined with certificate_name or jwt_subject",
+                )
+                .into());
             }
         };
         let created = self.tokens.create(&name, grants, time_to_live.map(Into::into), kind).await?;
@@ -98,6 +101,25 @@ impl Services {
     }
 }
 
+fn parse_holder(certificate_name: &str, jwt_subject: &str) -> Result<Option<Holder>, InvalidField> {
+    Ok(match (certificate_name, jwt_subject) {
+        ("", "") => None,
+        (name, "") => {
+            let pattern = name.parse::<CertificatePattern>();
+            Some(Holder::Certificate(
+                pattern.map_err(|error| InvalidField::new("certificate_name", error.to_string()))?,
+            ))
+        }
+        ("", subject) => {
+            let pattern = subject.parse::<SubjectPattern>();
+            Some(Holder::Subject(
+                pattern.map_err(|error| InvalidField::new("jwt_subject", error.to_string()))?,
+            ))
+        }
+        _ => return Err(InvalidField::new("jwt_subject", "cannot be combined with certificate_name")),
+    })
+}
+
 /// Rejects an access key with a grant that it could never use.
 fn check_sqs_access(namespace: &str, grants: &[Grant]) -> Result<(), InvalidField> {
     let prefix = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
@@ -128,10 +150,10 @@ fn check_sqs_access(namespace: &str, grants: &[Grant]) -> Result<(), InvalidFiel
 }
 
 fn describe_for_audit(token: &Token) -> String {
-    let certificate = token.certificate.clone().map(|pattern| format!(" for {}", String::from(pattern)));
+    let holder = token.holder.as_ref().map(|holder| format!(" for {holder}"));
     let expiry = token.expires_at.map(|at| format!(" until {}", prost_types::Timestamp::from(at)));
     let sqs = token.access_key.as_ref().map(|key| format!(" for SQS in namespace {:?}", key.namespace));
-    let [holder, expiry] = [certificate.or(sqs), expiry].map(Option::unwrap_or_default);
+    let [holder, expiry] = [holder.or(sqs), expiry].map(Option::unwrap_or_default);
     format!("token {}{holder}{expiry}: {}", token.id, describe_grants(&token.grants))
 }
 
@@ -176,13 +198,15 @@ pub(super) fn grant_to_proto(grant: &Grant) -> proto::Grant {
 
 fn token_to_proto(token: Token) -> proto::Token {
     let grants = token.grants.iter().map(grant_to_proto).collect();
+    let (certificate, subject) = Holder::into_fields(token.holder);
     proto::Token {
         id: token.id,
         name: token.name,
         grants,
         created_at: Some(token.created_at.into()),
         expires_at: token.expires_at.map(Into::into),
-        certificate_name: token.certificate.map_or_default(Into::into),
+        certificate_name: certificate.map_or_default(Into::into),
+        jwt_subject: subject.map_or_default(Into::into),
         last_used_at: token.last_used_at.map(Into::into),
         sqs: token.access_key.map(|key| proto::SqsAccess { namespace: key.namespace }),
     }

@@ -36,13 +36,17 @@ impl JwtIssuer {
     }
 
     pub fn sign_as(&self, algorithm: &str, changes: &Value) -> String {
+        self.sign_with_header(&json!({ "alg": algorithm, "kid": self.id }), changes)
+    }
+
+    pub fn sign_with_header(&self, header: &Value, changes: &Value) -> String {
         let mut claims = json!({
             "iss": "issuer", "aud": "bbq", "sub": "mail", "exp": self.expiry, "bbq_grants": "manage",
         });
         let all = claims.as_object_mut().unwrap();
         all.extend(changes.as_object().unwrap().clone());
         all.retain(|_, value| !value.is_null());
-        let parts = [json!({ "alg": algorithm, "kid": self.id }), claims];
+        let parts = [header, &claims];
         let message = parts.map(|part| BASE64.encode(part.to_string())).join(".");
         format!("{message}.{}", BASE64.encode(self.key.sign(message.as_bytes())))
     }

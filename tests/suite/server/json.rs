@@ -66,6 +66,7 @@ impl Connection {
                     while let Some(data) = stream.recv_data().await.unwrap() {
                         response.body_mut().extend_from_slice(data.chunk());
                     }
+                    response.headers_mut().extend(stream.recv_trailers().await.unwrap().unwrap_or_default());
                     response
                 }
             }
@@ -98,6 +99,23 @@ fn as_admin(server: &Server, method: &str) -> Builder {
 
 fn publish(body: &str) -> Value {
     json!({ "queue": "q", "messages": [{ "body": body }] })
+}
+
+fn publish_of(length: usize) -> proto::PublishRequest {
+    let message = proto::Message { body: vec![7; length].into(), ..Default::default() };
+    let target = Some(proto::publish_request::Target::Queue("q".into()));
+    proto::PublishRequest { target, messages: vec![message], ..Default::default() }
+}
+
+fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    std::io::Write::write_all(&mut encoder, bytes).unwrap();
+    encoder.finish().unwrap()
+}
+
+fn compressed_envelope(message: &[u8]) -> Vec<u8> {
+    let compressed = gzip(message);
+    [&[1][..], &u32::try_from(compressed.len()).unwrap().to_be_bytes(), &compressed].concat()
 }
 
 async fn server_with_queue(args: &[&str]) -> Server {
@@ -161,6 +179,10 @@ async fn a_certificate_or_a_proxy_authorizes_grpc_but_never_json() {
         let receive = proto::ReceiveRequest { queue: "q".to_owned(), ..Default::default() };
         let grpc = connection.send(request("application/grpc"), wire_h3::message(&receive)).await;
         assert_eq!(grpc.headers().get("grpc-message"), None, "{name}");
+        let compressed = request("application/grpc").uri("https://localhost/bbq.v1.QueueService/Publish");
+        let body = compressed_envelope(&publish_of(100_000).encode_to_vec());
+        let grpc = connection.send(compressed.header("grpc-encoding", "gzip"), body).await;
+        assert_eq!(grpc.headers().get("grpc-message"), None, "{name}");
         assert_eq!(
             connection.call(request("application/json"), &json!({ "queue": "q" })).await.0,
             401,
@@ -177,9 +199,9 @@ async fn any_other_request_is_told_what_to_send_and_gets_no_cors() {
         for (request, status, advice) in [
             (post("Publish", "application/x-www-form-urlencoded"), 415, "content-type: application/json"),
             (
-                post("Publish", "application/json").header("content-encoding", "gzip"),
+                post("Publish", "application/json").header("content-encoding", "br"),
                 400,
-                "cannot be compressed",
+                "must be gzip or identity",
             ),
             (post("Subscribe", "application/json"), 415, "call Receive"),
             (post("Publish", "application/grpc").method("GET"), 405, "POST JSON"),
@@ -321,4 +343,74 @@ async fn control_characters_are_escaped_in_every_chunk_of_a_response() {
     connection.call(as_admin(&server, "Publish"), &json!({ "queue": "q", "messages": [message] })).await;
     let (_, received) = connection.call(as_admin(&server, "Receive"), &json!({ "queue": "q" })).await;
     assert_eq!(received["deliveries"][0]["message"], message);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_may_be_compressed_and_its_inflated_size_counts() {
+    let limits = ["--set=limits.request_bytes=300000", "--set=limits.message_bytes=200000"];
+    let leader = Setup::new().args(&limits).admitting().start().await;
+    let client = leader.client().await;
+    client.ensure_queue("q").await.unwrap();
+    let follower = Setup::new().args(&limits).joining(&leader).start().await;
+    for address in [leader.address, follower.address] {
+        for connection in Connection::all(&leader, address).await {
+            let request = |method, content_type, header| {
+                post(method, content_type).header("authorization", bearer(&leader)).header(header, "gzip")
+            };
+            for length in [3, 150_000, 3_000_000] {
+                let binary = publish_of(length).encode_to_vec();
+                let text = publish(&"BwcH".repeat(length / 3)).to_string();
+                let mut calls = vec![
+                    (request("Publish", "application/json", "content-encoding"), gzip(text.as_bytes())),
+                    (request("Publish", "application/proto", "content-encoding"), gzip(&binary)),
+                ];
+                if !matches!(connection, Connection::H1(_)) {
+                    calls.push((
+                        request("Publish", "application/grpc", "grpc-encoding"),
+                        compressed_envelope(&binary),
+                    ));
+                }
+                for (request, body) in calls {
+                    let response = connection.send(request, body).await;
+                    if length > 300_000 {
+                        let code = response.headers().get("grpc-status");
+                        assert!(response.status() == 413 || code.is_some(), "{response:?}");
+                        assert!(format!("{response:?}").contains("limits.request_bytes"), "{response:?}");
+                    } else {
+                        assert_eq!(response.status(), 200, "{response:?}");
+                        let received = client.receive("q", 2, Duration::ZERO, None).await.unwrap();
+                        let Ok([delivery]) = <[_; 1]>::try_from(received) else { panic!("{response:?}") };
+                        assert!(delivery.body() == &vec![7; length][..]);
+                        delivery.ack().await.unwrap();
+                    }
+                }
+            }
+            let subscribe = proto::SubscribeRequest { queue: "absent".into(), ..Default::default() };
+            for (content_type, message) in [
+                ("application/connect+proto", subscribe.encode_to_vec()),
+                ("application/connect+json", br#"{"queue": "absent"}"#.to_vec()),
+            ] {
+                let request = request("Subscribe", content_type, "connect-content-encoding");
+                let response = connection.send(request, compressed_envelope(&message)).await;
+                assert!(response.body().contains("QUEUE_NOT_FOUND"), "{response:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_caller_without_a_token_cannot_have_much_inflated() {
+    let server = Server::start().await;
+    let connection = Connection::H2(channel(&server).await);
+    let request = post("", "application/json").uri("https://localhost/grpc.health.v1.Health/Check");
+    let padded = gzip(format!("{{}}{}", " ".repeat(100_000)).as_bytes());
+    assert_eq!(connection.send(request.header("content-encoding", "gzip"), padded).await.status(), 413);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_connection_of_http1_is_closed_after_the_set_time() {
+    let server = Server::start_with(&["--set=limits.http1_idle_ms=100"]).await;
+    let mut connection = Http1::connect(&server, server.address).await.unwrap();
+    connection.send(as_admin(&server, "Ack").body(&b"{}"[..]).unwrap()).await.unwrap();
+    assert!(within("the close", connection.read()).await.is_err());
 }

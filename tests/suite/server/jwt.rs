@@ -68,6 +68,7 @@ async fn insecure_auth_settings_are_rejected() {
         (&["jwt.issuer=https://a"][..], "jwt.audience"),
         (&["jwt.issuer=a", "jwt.audience=b", "jwt.keys=http://example.com/keys"], "https URL"),
         (&["jwt.issuer=a", "jwt.audience=b", "jwt.keys=nowhere.json"], "nowhere.json"),
+        (&["jwt.issuer=https://a", "jwt.audience=b", "jwt.keys_token_file=token"], "no other host"),
         (&["tls.client_auth=required"], "tls.client_ca"),
         (&["auth.proxies=[*]"], "is not a valid proxy"),
     ] {
@@ -75,4 +76,77 @@ async fn insecure_auth_settings_are_rejected() {
         let error = setup.run().await.error_line();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_account_gets_in_by_its_subject_until_its_token_is_revoked() {
+    const SUBJECT: &str = "system:serviceaccount:mail:sender";
+    let issuer = JwtIssuer::new("1");
+    let jwks = issuer.jwks();
+    // Like Kubernetes, it shows its keys only to a caller with a token.
+    let keys = async move |headers: http::HeaderMap| {
+        let is_allowed = headers.get("authorization").is_some_and(|value| value == "Bearer own-account");
+        is_allowed.then_some(jwks).ok_or(http::StatusCode::FORBIDDEN)
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("--set=jwt.keys=http://{}/", listener.local_addr().unwrap());
+    tokio::spawn(bbq_transport::http1::serve(
+        listener,
+        axum::Router::new().fallback(keys),
+        Default::default(),
+    ));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "own-account\n").unwrap();
+    let token_file = format!("--set=jwt.keys_token_file={}", file.path().display());
+    let mut server =
+        Server::start_with(&["--set=jwt.issuer=issuer", "--set=jwt.audience=bbq", &url, &token_file]).await;
+    server.client().await.ensure_queue("q").await.unwrap();
+    let create = [
+        "token",
+        "create",
+        "mail",
+        "--grant",
+        "consume:q",
+        "--for",
+        "jwt:system:serviceaccount:mail:*",
+        "--json",
+    ];
+    let created = server.run(&create).await.json().remove(0);
+    assert_eq!(created["for"], "jwt:system:serviceaccount:mail:*");
+    server.stop().await;
+    let server = server.restart_setup().start().await;
+
+    let jwt = issuer.sign(&json!({ "sub": SUBJECT, "aud": ["bbq"], "bbq_grants": null }));
+    let mut raw = Raw::over(&channel(&server).await, &jwt);
+    let subscribe = || proto::SubscribeRequest { queue: "q".into(), ..Default::default() };
+    let mut stream = raw.queues.subscribe(subscribe()).await.unwrap().into_inner();
+    assert_eq!(
+        raw.admin.get_server(proto::GetServerRequest {}).await.unwrap().into_inner().token_name,
+        "mail"
+    );
+    server.run(&["token", "revoke", created["id"].as_str().unwrap()]).await.ok();
+    let end = within("the end of the stream", async {
+        while stream.message().await?.is_some() {}
+        Ok(())
+    });
+    assert_eq!(expect_status(end.await).1, "TOKEN_REVOKED");
+    assert!(raw.queues.subscribe(subscribe()).await.unwrap_err().message().contains(SUBJECT));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_for_a_subject_waits_for_version_23() {
+    let server = Server::start_with(&["--set=cluster.max_version=22"]).await;
+    let error =
+        server.run(&["token", "create", "a", "--grant", "admin", "--for", "jwt:a"]).await.error_line();
+    assert!(error.contains("needs cluster version 23"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_set_without_a_usable_key_is_logged_and_counted() {
+    let provider = Arc::<Provider>::default();
+    *provider.jwks.lock().unwrap() = json!({ "keys": [{ "kty": "oct", "k": "AAAA" }] }).to_string();
+    let issuer = format!("--set=jwt.issuer={}", serve(provider).await);
+    let server = Server::start_with(&[&issuer, "--set=jwt.audience=bbq"]).await;
+    server.process.stderr.contains("every JWT is refused").await;
+    assert!(server.metric("bbq_jwt_key_fetches_failed_total").await >= Some(1.0));
 }

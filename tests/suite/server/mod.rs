@@ -30,6 +30,7 @@ mod monitoring;
 mod namespace_header;
 mod operations;
 mod order;
+mod otlp;
 mod path_mtu;
 mod permissions;
 mod priorities;

@@ -382,3 +382,14 @@ async fn a_thousand_calls_leak_no_streams() {
     }
     assert_eq!(server.client().await.get_queue("q").await.unwrap().stats.unwrap().ready, 1000);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_of_an_unknown_service_says_so_and_ends_with_the_server() {
+    let mut server = Server::start().await;
+    let request = HealthCheckRequest { service: "absent".into() };
+    let mut watch = HealthClient::new(channel(&server).await).watch(request).await.unwrap().into_inner();
+    let first = within("the first status", watch.message()).await.unwrap().unwrap();
+    assert_eq!(first.status(), ServingStatus::ServiceUnknown);
+    server.stop().await;
+    assert_eq!(within("the end", watch.message()).await.unwrap(), None);
+}

@@ -1,44 +1,28 @@
-//! Verifies one JWT (RFC 7519) and builds an [`Identity`] from its claims.
-//!
-//! Invariants: no claim is read before the signature has been verified.
+//! Checks the claims of a JWT (RFC 7519) whose signature is valid, and finds what they allow.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::{Algorithm, Validation};
 use serde_json::Value;
 
-use super::keys::IssuerKey;
+use super::access::Access;
 use super::settings::JwtSettings;
 use crate::identity::{Grant, Identity, Permission, QueuePattern};
-use crate::tokens::GRANTS_MAX;
+use crate::tokens::{GRANTS_MAX, SUBJECT_BYTES_MAX};
 
-pub(super) const MALFORMED: &str = "it is malformed, or not signed with RSA, ES256, ES384 or EdDSA";
-/// The maximum length of the caller's name, in bytes. This is the limit for `sub` in OpenID Connect Core,
-/// section 2.
-const NAME_BYTES_MAX: usize = 255;
 /// Marks a grant as BBQ's in a claim such as `scope`, `groups` or `roles`.
 const GRANT_PREFIX: &str = "bbq:";
 
-/// Returns the identity and its expiry time including leeway, or the reason the JWT is invalid.
-pub(super) fn verify(
-    jwt: &str,
-    key: &IssuerKey,
-    algorithm: Algorithm,
+/// Returns the access and its expiry time including leeway, or the reason the JWT is invalid.
+pub(super) fn check(
+    claims: &Value,
     settings: &JwtSettings,
     now: SystemTime,
-) -> Result<(Identity, SystemTime), String> {
-    if !key.allows_algorithm(algorithm) {
-        return Err(format!("its key is not for the algorithm {algorithm:?}"));
+) -> Result<(Access, SystemTime), String> {
+    if claims["iss"] != settings.issuer.as_str() {
+        return Err(format!("its `iss` must be {} (jwt.issuer)", settings.issuer));
     }
-    let mut validation = Validation::new(algorithm);
-    validation.set_issuer(&[&settings.issuer]);
-    validation.set_audience(&[&settings.audience]);
-    validation.set_required_spec_claims(&["iss", "aud"]);
-    // Check `exp` below against `now`; the library would use the system clock.
-    validation.validate_exp = false;
-    let decoded = jsonwebtoken::decode::<Value>(jwt, &key.decoding_key, &validation);
-    let claims = decoded.map_err(|error| describe_error(error.kind(), settings))?.claims;
+    let words = grant_words(claims, settings)?;
 
     let leeway = Duration::from_millis(settings.leeway_ms);
     let (expiry, expires_at) = parse_numeric_date(&claims["exp"])
@@ -61,56 +45,85 @@ pub(super) fn verify(
             "its lifetime is longer than {limit}; have the issuer shorten it, or raise jwt.lifetime_max_ms"
         ));
     }
-    Ok((identity_from_claims(&claims, settings)?, expires_at))
-}
-
-fn describe_error(error: &ErrorKind, settings: &JwtSettings) -> String {
-    match error {
-        ErrorKind::InvalidSignature => "its signature is invalid".to_owned(),
-        ErrorKind::InvalidIssuer => format!("its `iss` must be {} (jwt.issuer)", settings.issuer),
-        ErrorKind::InvalidAudience => format!("its `aud` must include {} (jwt.audience)", settings.audience),
-        ErrorKind::MissingRequiredClaim(claim) => format!("it lacks the claim `{claim}`"),
-        _ => MALFORMED.to_owned(),
-    }
+    Ok((access_from_claims(claims, &words, settings)?, expires_at))
 }
 
 fn parse_numeric_date(seconds: &Value) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(seconds.as_f64()?).ok()?)
 }
 
-fn identity_from_claims(
-    claims: &Value,
-    JwtSettings { name_claim, grants_claim, .. }: &JwtSettings,
-) -> Result<Identity, String> {
-    let claim = |name: &str| claims.get(name).or_else(|| claims.pointer(name));
-    let short_string_claim =
-        |name| claim(name).and_then(Value::as_str).filter(|text| (1..=NAME_BYTES_MAX).contains(&text.len()));
-    let Some(name) = short_string_claim(name_claim) else {
-        return Err(format!(
-            "it needs a name of 1 to {NAME_BYTES_MAX} bytes in `{name_claim}` (jwt.name_claim)"
-        ));
-    };
-    // In a claim that other applications share, `admin` or `manage:users` is probably meant for one of them.
-    let is_own_claim = grants_claim
-        .split(|it: char| !it.is_ascii_alphanumeric())
-        .any(|word| word.eq_ignore_ascii_case("bbq"));
-    let grant_of =
-        |word: &str| parse_grant(word.strip_prefix(GRANT_PREFIX).or(is_own_claim.then_some(word))?);
-    let grants: Vec<_> = match claim(grants_claim) {
-        Some(Value::String(words)) => words.split(' ').filter_map(grant_of).collect(),
-        Some(Value::Array(words)) => words.iter().filter_map(Value::as_str).filter_map(grant_of).collect(),
+fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
+    claims.get(name).or_else(|| claims.pointer(name)).unwrap_or(&Value::Null)
+}
+
+/// The prefix that a grant needs. In a claim that other applications share, `admin` or `manage:users` is probably
+/// meant for one of them.
+fn required_prefix(grants_claim: &str) -> &'static str {
+    let mut words = grants_claim.split(|it: char| !it.is_ascii_alphanumeric());
+    if words.any(|word| word.eq_ignore_ascii_case("bbq")) { "" } else { GRANT_PREFIX }
+}
+
+/// The words of the grants claim that are meant for this server, without their prefix. Fails if the JWT is for
+/// another service.
+fn grant_words<'a>(
+    claims: &'a Value,
+    JwtSettings { audience, grants_claim, .. }: &JwtSettings,
+) -> Result<Vec<&'a str>, String> {
+    let words: Vec<_> = match claim(claims, grants_claim) {
+        Value::String(words) => words.split(' ').collect(),
+        Value::Array(words) => words.iter().filter_map(Value::as_str).collect(),
         _ => Vec::new(),
     };
-    if !(1..=GRANTS_MAX).contains(&grants.len()) {
-        let prefix = if is_own_claim { "" } else { GRANT_PREFIX };
+    // Cognito's tokens for machines have no `aud`. Each of their scopes names its resource server instead.
+    let of_audience = |word: &'a str| word.strip_prefix(audience.as_str())?.strip_prefix('/');
+    let is_audience = |value: &Value| value == audience.as_str();
+    let named = &claims["aud"];
+    if named.is_null() {
+        let own: Vec<_> = words.into_iter().filter_map(of_audience).collect();
+        return if own.is_empty() {
+            Err(format!(
+                "it needs the claim `aud`, or a scope such as {audience}/publish:jobs in `{grants_claim}` \
+                 (jwt.audience, jwt.grants_claim)"
+            ))
+        } else {
+            Ok(own)
+        };
+    }
+    if !is_audience(named) && !named.as_array().is_some_and(|all| all.iter().any(is_audience)) {
+        return Err(format!("its `aud` must include {audience} (jwt.audience)"));
+    }
+    let prefix = required_prefix(grants_claim);
+    let own =
+        |word: &'a str| of_audience(word).or(word.strip_prefix(GRANT_PREFIX)).or(word.strip_prefix(prefix));
+    Ok(words.into_iter().filter_map(own).collect())
+}
+
+fn access_from_claims(
+    claims: &Value,
+    words: &[&str],
+    JwtSettings { name_claim, grants_claim, .. }: &JwtSettings,
+) -> Result<Access, String> {
+    let short_string_claim =
+        |name| claim(claims, name).as_str().filter(|text| (1..=SUBJECT_BYTES_MAX).contains(&text.len()));
+    let Some(name) = short_string_claim(name_claim) else {
         return Err(format!(
-            "it needs 1 to {GRANTS_MAX} grants such as {prefix}publish:jobs in `{grants_claim}` \
-             (jwt.grants_claim)"
+            "it needs a name of 1 to {SUBJECT_BYTES_MAX} bytes in `{name_claim}` (jwt.name_claim)"
         ));
+    };
+    let grants: Vec<_> = words.iter().copied().filter_map(parse_grant).collect();
+    if grants.is_empty() {
+        let prefix = required_prefix(grants_claim);
+        let advice =
+            format!("give it grants such as {prefix}publish:jobs in `{grants_claim}` (jwt.grants_claim)");
+        return Ok(Access::Subject { subject: name.to_owned(), identities: Vec::new(), advice });
+    }
+    if grants.len() > GRANTS_MAX {
+        return Err(format!("it has more than {GRANTS_MAX} grants in `{grants_claim}` (jwt.grants_claim)"));
     }
     // The issuer chooses the name. Without the `jwt:` prefix, a JWT could share the sessions and limits of a
     // local token that has the same name.
-    Ok(Identity::new(short_string_claim("jti").unwrap_or_default().to_owned(), format!("jwt:{name}"), grants))
+    let id = short_string_claim("jti").unwrap_or_default().to_owned();
+    Ok(Access::Claims(Arc::new(Identity::new(id, format!("jwt:{name}"), grants))))
 }
 
 /// Parses one grant. The claim may contain scopes for other services, so anything else, including a

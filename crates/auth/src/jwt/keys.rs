@@ -4,14 +4,14 @@
 
 use std::sync::Arc;
 
-use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
-use jsonwebtoken::signature::{Error, Verifier};
-use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind};
+use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, PublicKeyUse};
+use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind};
 use ring::signature;
 use ring::signature::{RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
 use serde::Deserialize;
+
+/// The size of the smallest RSA modulus that ring accepts.
+const MODULUS_BYTES_MIN: usize = 2048 / 8;
 
 /// The keys that may sign JWTs.
 #[derive(Debug, Default, PartialEq)]
@@ -20,11 +20,13 @@ pub struct KeySet(Vec<Arc<IssuerKey>>);
 #[derive(Debug)]
 pub(super) struct IssuerKey {
     jwk: Jwk,
-    pub(super) decoding_key: DecodingKey,
+    decoding_key: DecodingKey,
+    /// The only algorithm that the key may be used with, if it names one.
+    algorithm: Option<Algorithm>,
 }
 
 impl KeySet {
-    /// Parses a JWKS, skipping symmetric keys, encryption keys and unknown key types.
+    /// Parses a JWKS, skipping the keys that cannot verify a JWT, such as symmetric keys and encryption keys.
     pub fn parse(jwks: &[u8]) -> serde_json::Result<Self> {
         #[derive(Deserialize)]
         struct Jwks {
@@ -39,12 +41,10 @@ impl KeySet {
         self.0.is_empty()
     }
 
-    /// Finds a key by `kid`, which is optional if the set has only one key.
-    pub(super) fn find(&self, id: Option<&str>) -> Option<Arc<IssuerKey>> {
-        match (&self.0[..], id) {
-            ([only], None) => Some(Arc::clone(only)),
-            (all, _) => all.iter().find(|key| key.jwk.common.key_id.as_deref() == id).cloned(),
-        }
+    /// The keys that may have signed a JWT with this `kid`. Several keys can share one, and both sides may omit it.
+    pub(super) fn candidates(&self, id: Option<&str>) -> Vec<Arc<IssuerKey>> {
+        let fits = |key: &&Arc<IssuerKey>| id.zip(key.id()).is_none_or(|(wanted, own)| wanted == own);
+        self.0.iter().filter(fits).cloned().collect()
     }
 
     pub(super) fn contains(&self, key: &Arc<IssuerKey>) -> bool {
@@ -52,76 +52,74 @@ impl KeySet {
     }
 }
 
+/// RFC 9864 names EdDSA by its curve.
+pub(super) fn parse_algorithm(name: &str) -> Option<Algorithm> {
+    if name == "Ed25519" { Some(Algorithm::EdDSA) } else { name.parse().ok() }
+}
+
 impl IssuerKey {
-    fn parse(jwk: serde_json::Value) -> Option<Self> {
+    fn parse(mut jwk: serde_json::Value) -> Option<Self> {
+        let algorithm = match jwk.as_object_mut()?.remove("alg") {
+            None | Some(serde_json::Value::Null) => None,
+            Some(name) => Some(parse_algorithm(name.as_str()?)?),
+        };
         let jwk: Jwk = serde_json::from_value(jwk).ok()?;
-        let decoding_key =
-            DecodingKey::from_jwk(&jwk).ok().filter(|key| key.family() != AlgorithmFamily::Hmac)?;
-        (jwk.common.public_key_use != Some(PublicKeyUse::Encryption)).then_some(Self { jwk, decoding_key })
+        let decoding_key = DecodingKey::from_jwk(&jwk).ok()?;
+        let is_supported = match (&jwk.algorithm, decoding_key.kind()) {
+            (_, DecodingKeyKind::RsaModulusExponent { n, .. }) => n.len() >= MODULUS_BYTES_MIN,
+            (AlgorithmParameters::EllipticCurve(key), _) => key.curve != EllipticCurve::P521,
+            (AlgorithmParameters::OctetKeyPair(_), _) => true,
+            _ => false,
+        };
+        let is_for_signatures = jwk.common.public_key_use != Some(PublicKeyUse::Encryption);
+        (is_supported && is_for_signatures).then_some(Self { jwk, decoding_key, algorithm })
+    }
+
+    pub(super) fn id(&self) -> Option<&str> {
+        self.jwk.common.key_id.as_deref()
     }
 
     /// Checks the JWT's `alg` against the key, which prevents algorithm confusion attacks.
     pub(super) fn allows_algorithm(&self, algorithm: Algorithm) -> bool {
-        let declared_algorithm = self.jwk.common.key_algorithm.as_ref();
         self.decoding_key.family().algorithms().contains(&algorithm)
-            && declared_algorithm.is_none_or(|declared| declared.to_string().parse().ok() == Some(algorithm))
+            && self.algorithm.is_none_or(|declared| declared == algorithm)
     }
-}
 
-impl PartialEq for IssuerKey {
-    fn eq(&self, other: &Self) -> bool {
-        self.jwk == other.jwk
-    }
-}
-
-static RING_PROVIDER: CryptoProvider = CryptoProvider {
-    signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
-    verifier_factory: |algorithm, key| Ok(Box::new(RingVerifier(*algorithm, key.clone()))),
-    // Only needed to export keys.
-    key_utils: KeyUtils::new_unimplemented(),
-};
-
-/// Installs ring as `jsonwebtoken`'s crypto provider.
-pub(super) fn install_crypto_provider() {
-    // This fails only if a provider is already installed.
-    _ = RING_PROVIDER.install_default();
-}
-
-struct RingVerifier(Algorithm, DecodingKey);
-
-impl JwtVerifier for RingVerifier {
-    fn algorithm(&self) -> Algorithm {
-        self.0
-    }
-}
-
-impl Verifier<Vec<u8>> for RingVerifier {
-    fn verify(&self, message: &[u8], signature_bytes: &Vec<u8>) -> Result<(), Error> {
-        let verified = match self.1.kind() {
+    pub(super) fn has_signed(&self, algorithm: Algorithm, message: &[u8], signature_bytes: &[u8]) -> bool {
+        if !self.allows_algorithm(algorithm) {
+            return false;
+        }
+        let verified = match self.decoding_key.kind() {
             DecodingKeyKind::RsaModulusExponent { n, e } => {
-                let parameters = match self.0 {
+                let parameters = match algorithm {
                     Algorithm::RS256 => &signature::RSA_PKCS1_2048_8192_SHA256,
                     Algorithm::RS384 => &signature::RSA_PKCS1_2048_8192_SHA384,
                     Algorithm::RS512 => &signature::RSA_PKCS1_2048_8192_SHA512,
                     Algorithm::PS256 => &signature::RSA_PSS_2048_8192_SHA256,
                     Algorithm::PS384 => &signature::RSA_PSS_2048_8192_SHA384,
                     Algorithm::PS512 => &signature::RSA_PSS_2048_8192_SHA512,
-                    _ => return Err(Error::new()),
+                    _ => return false,
                 };
                 // Some issuers add a leading zero byte to the modulus, which ring rejects.
                 let n = n.strip_prefix(&[0]).unwrap_or(n);
                 RsaPublicKeyComponents { n, e: e.as_slice() }.verify(parameters, message, signature_bytes)
             }
             DecodingKeyKind::SecretOrDer(point) => {
-                let curve: &dyn VerificationAlgorithm = match self.0 {
+                let curve: &dyn VerificationAlgorithm = match algorithm {
                     Algorithm::ES256 => &signature::ECDSA_P256_SHA256_FIXED,
                     Algorithm::ES384 => &signature::ECDSA_P384_SHA384_FIXED,
                     Algorithm::EdDSA => &signature::ED25519,
-                    _ => return Err(Error::new()),
+                    _ => return false,
                 };
                 UnparsedPublicKey::new(curve, point).verify(message, signature_bytes)
             }
         };
-        verified.map_err(|_| Error::new())
+        verified.is_ok()
+    }
+}
+
+impl PartialEq for IssuerKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.jwk == other.jwk && self.algorithm == other.algorithm
     }
 }

@@ -5,9 +5,11 @@
 //!
 //! Invariants: a stream is aborted when its JWT expires or the issuer withdraws the signing key.
 
+mod access;
 mod claims;
 mod keys;
 mod settings;
+mod signed;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +17,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
+use access::Access;
 use bbq_api::rejection::{Rejection, SharedLimit};
 use bbq_limits::FairSemaphore;
 use bbq_types::{FairShare, Owner};
@@ -22,9 +25,11 @@ use keys::IssuerKey;
 pub use keys::KeySet;
 pub use settings::{JwtSettings, is_safe_url};
 use sha2::{Digest as _, Sha256};
+use signed::SignedJwt;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::identity::Identity;
+use crate::tokens::TokenTable;
 
 /// The maximum number of cached JWTs, excluding those that calls in flight use (those are bounded too).
 const CACHE_MAX: usize = 10_000;
@@ -52,7 +57,7 @@ struct JwtCache {
 }
 
 struct VerifiedJwt {
-    identity: Arc<Identity>,
+    access: Access,
     expires_at: SystemTime,
     key: Arc<IssuerKey>,
 }
@@ -61,7 +66,6 @@ impl JwtVerifier {
     /// Creates a verifier without keys; see [`Self::set_keys`].
     #[must_use]
     pub fn new(settings: JwtSettings) -> (Self, KeyRequests) {
-        keys::install_crypto_provider();
         let (key_requests, receiver) = mpsc::channel(WAITING_MAX);
         let waiting_calls = FairSemaphore::new(FairShare::new(WAITING_MAX as u64));
         (
@@ -86,54 +90,61 @@ impl JwtVerifier {
     }
 
     /// Returns the identity of a JWT that is cached and has not expired.
-    pub(super) fn cached_identity(&self, jwt: &str, now: SystemTime) -> Option<Arc<Identity>> {
+    pub(super) fn cached_identity(
+        &self,
+        jwt: &str,
+        table: &TokenTable,
+        now: SystemTime,
+    ) -> Result<Option<Arc<Identity>>, Rejection> {
         let hash: [u8; 32] = Sha256::digest(jwt).into();
-        self.cache()
-            .by_hash
-            .get(&hash)
-            .filter(|verified| now < verified.expires_at)
-            .map(|verified| Arc::clone(&verified.identity))
+        let mut cache = self.cache();
+        let verified = cache.by_hash.get_mut(&hash).filter(|verified| now < verified.expires_at);
+        verified.map(|verified| verified.access.identity(table, now)).transpose()
     }
 
     /// Verifies a JWT. Anyone can send forged JWTs, so they are verified one at a time to limit the CPU cost.
     pub(super) async fn verify(
         &self,
         jwt: &str,
+        table: &TokenTable,
         owner: &Owner,
         clock: fn() -> SystemTime,
     ) -> Result<Arc<Identity>, Rejection> {
         let share_exceeded =
             |usage| Rejection::ShareExceeded { limit: SharedLimit::NEW_JWTS, owner: owner.clone(), usage };
         let permit = self.waiting_calls.try_acquire(owner, 1).map_err(share_exceeded)?;
-        match self.verify_serially(jwt, clock).await {
+        match self.verify_serially(jwt, table, clock).await {
             Err(Rejection::UnknownJwtKey) => drop(permit),
             result => return result,
         }
         // Fetching can take seconds, and the `key_requests` channel limits how many calls wait for it. The
         // permit was released above, so that JWTs with made-up key IDs cannot lock out valid ones.
         self.fetch_keys().await?;
-        self.verify_serially(jwt, clock).await
+        self.verify_serially(jwt, table, clock).await
     }
 
     async fn verify_serially(
         &self,
         jwt: &str,
+        table: &TokenTable,
         clock: fn() -> SystemTime,
     ) -> Result<Arc<Identity>, Rejection> {
         let _permit = self.verification_lock.acquire().await;
         tokio::task::yield_now().await;
-        self.authenticate(jwt, clock())
+        self.authenticate(jwt, table, clock())
     }
 
-    fn authenticate(&self, jwt: &str, now: SystemTime) -> Result<Arc<Identity>, Rejection> {
-        if let Some(identity) = self.cached_identity(jwt, now) {
+    fn authenticate(
+        &self,
+        jwt: &str,
+        table: &TokenTable,
+        now: SystemTime,
+    ) -> Result<Arc<Identity>, Rejection> {
+        if let Some(identity) = self.cached_identity(jwt, table, now)? {
             return Ok(identity);
         }
-        let header =
-            jsonwebtoken::decode_header(jwt).map_err(|_| Rejection::BadJwt(claims::MALFORMED.to_owned()))?;
-        let key = self.cache().keys.find(header.kid.as_deref()).ok_or(Rejection::UnknownJwtKey)?;
-        let (identity, expires_at) =
-            claims::verify(jwt, &key, header.alg, &self.settings, now).map_err(Rejection::BadJwt)?;
+        let (key, claims) = self.check_signature(jwt)?;
+        let (access, expires_at) = claims::check(&claims, &self.settings, now).map_err(Rejection::BadJwt)?;
 
         let mut cache = self.cache();
         // The key may have been withdrawn during verification.
@@ -141,12 +152,29 @@ impl JwtVerifier {
             return Err(Rejection::UnknownJwtKey);
         }
         if cache.by_hash.len() >= cache.in_use_after_eviction + CACHE_MAX {
-            cache
-                .evict(|jwt| Arc::strong_count(&jwt.identity) == 1 && !jwt.identity.abort_signal.is_in_use());
+            cache.evict(|jwt| !jwt.access.is_in_use());
             cache.in_use_after_eviction = cache.by_hash.len();
         }
-        let verified = VerifiedJwt { identity: Arc::new(identity), expires_at, key };
-        Ok(Arc::clone(&cache.by_hash.entry(Sha256::digest(jwt).into()).or_insert(verified).identity))
+        let verified = VerifiedJwt { access, expires_at, key };
+        cache.by_hash.entry(Sha256::digest(jwt).into()).or_insert(verified).access.identity(table, now)
+    }
+
+    /// Tries each key that fits. Returns the one that has signed the JWT, and the claims.
+    fn check_signature(&self, jwt: &str) -> Result<(Arc<IssuerKey>, serde_json::Value), Rejection> {
+        let jwt = SignedJwt::parse(jwt).ok_or_else(|| Rejection::BadJwt(signed::MALFORMED.to_owned()))?;
+        let keys = self.cache().keys.candidates(jwt.key_id.as_deref());
+        if let Some(verified) = keys.iter().find_map(|key| Some((Arc::clone(key), jwt.claims(key)?))) {
+            return Ok(verified);
+        }
+        // Unless the JWT names a known key, its key may be a new one.
+        if jwt.key_id.is_none() || keys.iter().all(|key| key.id().is_none()) {
+            return Err(Rejection::UnknownJwtKey);
+        }
+        Err(Rejection::BadJwt(if keys.iter().any(|key| key.allows_algorithm(jwt.algorithm)) {
+            "its signature is invalid".to_owned()
+        } else {
+            format!("its key is not for the algorithm {:?}", jwt.algorithm)
+        }))
     }
 
     /// Requests a key refresh and waits for it.
@@ -168,7 +196,7 @@ impl JwtVerifier {
 impl JwtCache {
     fn evict(&mut self, should_evict: impl Fn(&VerifiedJwt) -> bool) {
         for (_, jwt) in self.by_hash.extract_if(|_, jwt| should_evict(jwt)) {
-            jwt.identity.expire();
+            jwt.access.expire();
         }
     }
 }

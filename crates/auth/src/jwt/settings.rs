@@ -12,21 +12,26 @@ use serde::{Deserialize, Serialize};
 pub struct JwtSettings {
     /// The required value of `iss`. Empty, the default, disables JWTs.
     pub issuer: String,
-    /// A value that `aud` must include. Required with `issuer`.
+    /// A value that `aud` must include. A JWT without `aud` needs a word in `grants_claim` that starts with this value and
+    /// `/`. Required with `issuer`.
     pub audience: String,
     /// The path or URL of the issuer's JWKS. Empty, the default, uses OpenID Connect discovery.
     pub keys: String,
     /// A PEM file with the CAs to trust for that URL. Default: the system's CAs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
+    /// A file with a bearer token for the URL in `keys`, such as that of a Kubernetes service account. The file is read
+    /// at each use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keys_token_file: Option<PathBuf>,
     /// The tolerated clock skew for `exp` and `nbf`, in milliseconds. Default: 30 s.
     pub leeway_ms: u64,
-    /// The longest accepted lifetime of a JWT, in milliseconds. Default: 24 h. 0 means no limit.
+    /// The longest accepted lifetime of a JWT, in milliseconds. Default: 29 h, which covers Entra's tokens. 0 means no limit.
     pub lifetime_max_ms: u64,
     /// The claim that lists the grants, or a JSON pointer such as `/a/b`. Default: `bbq_grants`. Unless the
     /// claim has `bbq` in its name, each grant needs the prefix `bbq:`.
     pub grants_claim: String,
-    /// The claim that names the caller, for limits and sessions. Default: `sub`.
+    /// The claim that names the caller, for limits, sessions and `bbq token create --for jwt:`. Default: `sub`.
     pub name_claim: String,
 }
 
@@ -37,8 +42,9 @@ impl Default for JwtSettings {
             audience: String::new(),
             keys: String::new(),
             ca: None,
+            keys_token_file: None,
             leeway_ms: 30_000,
-            lifetime_max_ms: 24 * 60 * 60 * 1000,
+            lifetime_max_ms: 29 * 60 * 60 * 1000,
             grants_claim: "bbq_grants".to_owned(),
             name_claim: "sub".to_owned(),
         }
@@ -64,6 +70,11 @@ impl JwtSettings {
             Err(("jwt.keys", "is missing, and jwt.issuer is not an https URL; set a JWKS file or URL"))
         } else if self.keys.contains("://") && !is_safe_url(&self.keys) {
             Err(("jwt.keys", "must be a file or an https URL; http is allowed only on loopback"))
+        } else if self.keys_token_file.is_some() && !self.keys.contains("://") {
+            Err((
+                "jwt.keys",
+                "must be a URL with jwt.keys_token_file, so that the token goes to no other host",
+            ))
         } else {
             Ok(())
         }

@@ -4,6 +4,15 @@ use bbq_harness::issuer::JwtIssuer;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::identity::{Grant, Permission};
+use crate::tokens::Holder;
+
+impl JwtVerifier {
+    /// Authenticates on a server that has no tokens.
+    fn identify(&self, jwt: &str, now: SystemTime) -> Result<Arc<Identity>, Rejection> {
+        self.authenticate(jwt, &TokenTable::default(), now)
+    }
+}
 
 fn at(seconds: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(seconds)
@@ -25,7 +34,7 @@ fn an_invalid_jwt_is_rejected_with_the_reason() {
     let issuer = JwtIssuer::at("1", 0);
     let jwts = trusting(&issuer.jwks());
     for good in [json!({}), json!({ "aud": ["other", "bbq"] }), json!({ "exp": 970.5, "nbf": 1030 })] {
-        assert_eq!(jwts.authenticate(&issuer.sign(&good), at(1000)).unwrap().name, "jwt:mail");
+        assert_eq!(jwts.identify(&issuer.sign(&good), at(1000)).unwrap().name, "jwt:mail");
     }
     let claims = [
         (json!({ "iss": "other" }), "jwt.issuer"),
@@ -51,7 +60,7 @@ fn an_invalid_jwt_is_rejected_with_the_reason() {
     for (jwt, problem) in
         claims.map(|(claims, problem)| (issuer.sign(&claims), problem)).into_iter().chain(signatures)
     {
-        let status = jwts.authenticate(&jwt, at(1000)).expect_err(problem).status();
+        let status = jwts.identify(&jwt, at(1000)).expect_err(problem).status();
         assert!(status.message().contains(problem), "{problem}: {status}");
     }
 }
@@ -61,11 +70,12 @@ fn the_lifetime_is_bounded_whatever_iat_says() {
     const NOW: u64 = 1_000_000;
     const DAY: u64 = 86_400;
     let issuer = JwtIssuer::at("1", NOW);
-    let jwts = trusting(&issuer.jwks());
+    let jwts =
+        trusting_with(&issuer.jwks(), JwtSettings { lifetime_max_ms: DAY * 1000, ..JwtSettings::default() });
     let unlimited =
         trusting_with(&issuer.jwks(), JwtSettings { lifetime_max_ms: 0, ..JwtSettings::default() });
     for good in [json!({ "exp": NOW + DAY }), json!({ "iat": NOW + 30, "exp": NOW + 30 + DAY })] {
-        jwts.authenticate(&issuer.sign(&good), at(NOW)).unwrap();
+        jwts.identify(&issuer.sign(&good), at(NOW)).unwrap();
     }
     for bad in [
         json!({ "exp": NOW + DAY + 31 }),
@@ -73,9 +83,9 @@ fn the_lifetime_is_bounded_whatever_iat_says() {
         json!({ "iat": NOW + 99 * DAY, "exp": NOW + 100 * DAY }),
         json!({ "iat": "now", "exp": NOW + 100 * DAY }),
     ] {
-        let status = jwts.authenticate(&issuer.sign(&bad), at(NOW)).unwrap_err().status();
+        let status = jwts.identify(&issuer.sign(&bad), at(NOW)).unwrap_err().status();
         assert!(status.message().contains("jwt.lifetime_max_ms"), "{bad}: {status}");
-        unlimited.authenticate(&issuer.sign(&bad), at(NOW)).unwrap();
+        unlimited.identify(&issuer.sign(&bad), at(NOW)).unwrap();
     }
 }
 
@@ -87,7 +97,7 @@ fn in_a_shared_claim_only_grants_with_the_prefix_count() {
         let roles = json!({ "roles": words.split(' ').collect::<Vec<_>>() });
         let claims =
             json!({ "bbq_grants": words, "scope": words, "access": { "bbq": roles, "realm": roles } });
-        trusting_with(&issuer.jwks(), settings).authenticate(&issuer.sign(&claims), at(0))
+        trusting_with(&issuer.jwks(), settings).identify(&issuer.sign(&claims), at(0))
     };
     for shared in ["scope", "/access/realm/roles"] {
         let status =
@@ -110,11 +120,11 @@ fn each_algorithm_accepts_only_a_valid_signature() {
     let all = serde_json::from_str::<Value>(jwks).unwrap();
     for (algorithm, jwt) in all["jwts"].as_object().unwrap() {
         let jwt = jwt.as_str().unwrap();
-        assert_eq!(jwts.authenticate(jwt, at(0)).is_ok(), algorithm != "HS256", "{algorithm}");
+        assert_eq!(jwts.identify(jwt, at(0)).is_ok(), algorithm != "HS256", "{algorithm}");
         let mut forged = jwt.to_owned();
         let index = jwt.len() - 9;
         forged.replace_range(index..=index, if jwt[index..].starts_with('A') { "B" } else { "A" });
-        assert!(jwts.authenticate(&forged, at(0)).is_err(), "{algorithm}");
+        assert!(jwts.identify(&forged, at(0)).is_err(), "{algorithm}");
     }
 }
 
@@ -123,13 +133,13 @@ fn a_cached_jwt_ends_on_expiry_or_key_removal() {
     let issuer = JwtIssuer::at("1", 0);
     let jwts = trusting(&issuer.jwks());
     let [short, long] = [100, 1000].map(|end| issuer.sign(&json!({ "exp": end })));
-    let streams = [&short, &long].map(|jwt| jwts.authenticate(jwt, at(0)).unwrap());
-    assert!(jwts.authenticate(&short, at(130)).is_err());
+    let streams = [&short, &long].map(|jwt| jwts.identify(jwt, at(0)).unwrap());
+    assert!(jwts.identify(&short, at(130)).is_err());
     jwts.abort_expired(at(130));
     jwts.set_keys(KeySet::parse(issuer.jwks().as_bytes()).unwrap());
     assert_eq!(streams.each_ref().map(|stream| stream.has_expired()), [true, false]);
     jwts.set_keys(KeySet::parse(JwtIssuer::new("1").jwks().as_bytes()).unwrap());
-    assert!(streams[1].has_expired() && jwts.authenticate(&long, at(130)).is_err());
+    assert!(streams[1].has_expired() && jwts.identify(&long, at(130)).is_err());
 }
 
 #[test]
@@ -137,18 +147,18 @@ fn a_jwt_that_a_wrong_clock_expired_opens_streams_again() {
     let issuer = JwtIssuer::at("1", 0);
     let jwts = trusting(&issuer.jwks());
     let jwt = issuer.sign(&json!({ "exp": 100 }));
-    jwts.authenticate(&jwt, at(0)).unwrap();
+    jwts.identify(&jwt, at(0)).unwrap();
     jwts.abort_expired(at(1_000_000));
-    assert!(!jwts.authenticate(&jwt, at(3)).unwrap().has_expired());
+    assert!(!jwts.identify(&jwt, at(3)).unwrap().has_expired());
 }
 
 #[test]
 fn the_cache_is_bounded_and_keeps_jwts_in_use() {
     let issuer = JwtIssuer::at("1", 0);
     let jwts = trusting(&issuer.jwks());
-    let stream = jwts.authenticate(&issuer.sign(&json!({ "exp": 100 })), at(0)).unwrap().abort_signal.clone();
+    let stream = jwts.identify(&issuer.sign(&json!({ "exp": 100 })), at(0)).unwrap().abort_signal.clone();
     for number in 0..=CACHE_MAX {
-        jwts.authenticate(&issuer.sign(&json!({ "number": number })), at(0)).unwrap();
+        jwts.identify(&issuer.sign(&json!({ "number": number })), at(0)).unwrap();
     }
     assert!(jwts.cache().by_hash.len() < CACHE_MAX && !stream.token().is_cancelled());
     jwts.abort_expired(at(130));
@@ -166,8 +176,101 @@ async fn unknown_key_ids_do_not_block_valid_jwts() {
         let jwts = Arc::clone(&jwts);
         let from = from.clone();
         let made_up = JwtIssuer::new("2").sign(&json!({}));
-        tokio::spawn(async move { jwts.verify(&made_up, &from, || UNIX_EPOCH).await });
+        tokio::spawn(
+            async move { jwts.verify(&made_up, &TokenTable::default(), &from, || UNIX_EPOCH).await },
+        );
         waiting.push(received.recv().await);
     }
-    jwts.verify(&issuer.sign(&json!({})), &from, || UNIX_EPOCH).await.unwrap();
+    jwts.verify(&issuer.sign(&json!({})), &TokenTable::default(), &from, || UNIX_EPOCH).await.unwrap();
+}
+
+#[test]
+fn entras_tokens_fit_the_default_lifetime() {
+    let issuer = JwtIssuer::at("1", 0);
+    let lasting = |minutes: u64| issuer.sign(&json!({ "iat": 0, "exp": minutes * 60 }));
+    let accepted = [24 * 60 + 5, 28 * 60 + 5, 48 * 60]
+        .map(|it| trusting(&issuer.jwks()).identify(&lasting(it), at(300)).is_ok());
+    assert_eq!(accepted, [true, true, false]);
+}
+
+#[test]
+fn without_an_audience_only_the_scopes_of_this_server_count() {
+    let issuer = JwtIssuer::at("1", 0);
+    let jwts =
+        trusting_with(&issuer.jwks(), JwtSettings { grants_claim: "scope".into(), ..JwtSettings::default() });
+    let cognito = |audience: Value, scope: &str| issuer.sign(&json!({ "aud": audience, "scope": scope }));
+    let identity =
+        jwts.identify(&cognito(Value::Null, "billing/admin bbq:admin bbq/publish:jobs"), at(0)).unwrap();
+    assert_eq!(identity.grants, [Grant { permission: Permission::Publish, queues: "jobs".parse().unwrap() }]);
+    for (audience, scope) in
+        [(Value::Null, "bbq:admin"), (Value::Null, "bbq2/admin"), (json!("other"), "bbq/admin")]
+    {
+        let status = jwts.identify(&cognito(audience, scope), at(0)).unwrap_err().status();
+        assert!(status.message().contains("jwt.audience"), "{scope}: {status}");
+    }
+    assert!(trusting(&issuer.jwks()).identify(&cognito(Value::Null, "bbq/admin"), at(0)).is_err());
+}
+
+#[test]
+fn each_key_that_fits_is_tried() {
+    let key_of =
+        |issuer: &JwtIssuer| serde_json::from_str::<Value>(&issuer.jwks()).unwrap()["keys"][0].clone();
+    let [first, twin, nameless, stranger] = ["1", "1", "2", "3"].map(|id| JwtIssuer::at(id, 0));
+    let mut keys = [&first, &twin, &nameless].map(key_of);
+    keys[1]["alg"] = "Ed25519".into();
+    keys[2].as_object_mut().unwrap().remove("kid");
+    let jwts = trusting(&json!({ "keys": keys }).to_string());
+    for issuer in [&first, &twin, &nameless] {
+        for algorithm in ["EdDSA", "Ed25519"] {
+            jwts.identify(&issuer.sign_as(algorithm, &json!({})), at(0)).unwrap();
+        }
+        jwts.identify(&issuer.sign_with_header(&json!({ "alg": "EdDSA" }), &json!({})), at(0)).unwrap();
+    }
+    assert_eq!(jwts.identify(&stranger.sign(&json!({})), at(0)), Err(Rejection::UnknownJwtKey));
+    let critical = json!({ "alg": "EdDSA", "crit": ["b64"], "b64": false });
+    assert!(jwts.identify(&first.sign_with_header(&critical, &json!({})), at(0)).is_err());
+}
+
+#[test]
+fn a_key_that_can_verify_nothing_is_skipped() {
+    for key in [
+        json!({ "kty": "oct", "k": "AAAA" }),
+        json!({ "kty": "RSA", "n": "AAAA", "e": "AQAB" }),
+        json!({ "kty": "EC", "crv": "P-521", "x": "AAAA", "y": "AAAA" }),
+        json!({ "kty": "OKP", "crv": "Ed25519", "x": "AAAA", "use": "enc" }),
+    ] {
+        assert!(KeySet::parse(json!({ "keys": [key] }).to_string().as_bytes()).unwrap().is_empty(), "{key}");
+    }
+}
+
+#[test]
+fn a_subject_has_the_grants_of_its_token_until_either_ends() {
+    let issuer = JwtIssuer::at("1", 0);
+    let jwts = trusting(&issuer.jwks());
+    let table = TokenTable::default();
+    let create = |name, pattern: &str| {
+        let grants = vec![Grant { permission: Permission::Consume, queues: "jobs".parse().unwrap() }];
+        let holder = Holder::Subject(pattern.parse().unwrap());
+        table.commit(table.plan_create_for(holder, name, grants, None, at(0)).unwrap())
+    };
+    let open = |subject: &str, end: u64| {
+        let jwt = issuer.sign(&json!({ "sub": subject, "bbq_grants": null, "exp": end }));
+        jwts.authenticate(&jwt, &table, at(0))
+    };
+    assert!(open("ns:mail:a", 100).unwrap_err().status().message().contains("--for \"jwt:ns:mail:a\""));
+
+    let namespace = create("namespace", "ns:mail:*");
+    let [short, long] = [100, 1000].map(|end| open("ns:mail:a", end).unwrap());
+    assert!(short.name == "namespace" && short.allows(Permission::Consume, "jobs") && !short.is_admin());
+    assert!(open("ns:mailer:a", 100).is_err());
+    create("account", "ns:mail:a");
+    let specific = open("ns:mail:a", 100).unwrap();
+    assert_eq!(specific.name, "account");
+
+    jwts.abort_expired(at(130));
+    assert_eq!([&short, &specific, &long].map(|stream| stream.has_expired()), [true, true, false]);
+    table.commit(table.plan_revoke(&namespace.id, at(0)).unwrap());
+    assert!(long.abort_signal.token().is_cancelled());
+    assert!(matches!(long.abort_signal.reason(), Some(Rejection::TokenRevoked { .. })));
+    assert!(open("ns:mail:b", 1000).is_err());
 }

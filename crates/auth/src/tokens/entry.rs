@@ -12,11 +12,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bbq_types::CertificatePattern;
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
 use super::access_key::{AccessKey, ID_CHARACTERS};
+use super::holder::Holder;
 use crate::identity::{Grant, Identity};
 
 /// The longest warning before a token expires.
@@ -44,7 +44,7 @@ pub(super) struct TokenEntry {
 #[derive(Debug, Default)]
 pub(super) struct TokenLookup {
     pub(super) by_id: TokensById,
-    pub(super) by_certificate: HashMap<CertificatePattern, NewestFirst>,
+    pub(super) by_holder: HashMap<Holder, NewestFirst>,
 }
 
 impl TokenEntry {
@@ -135,8 +135,8 @@ fn new_identity(token: &Token) -> Arc<Identity> {
 impl TokenLookup {
     /// Adds a token whose `id` is not in the table.
     pub(super) fn insert(&mut self, id: String, entry: Arc<TokenEntry>) {
-        if let Some(pattern) = &entry.token.certificate {
-            let entries = self.by_certificate.entry(pattern.clone()).or_default();
+        if let Some(pattern) = &entry.token.holder {
+            let entries = self.by_holder.entry(pattern.clone()).or_default();
             entries.insert((Reverse(entry.token.created_at), id.clone()), Arc::clone(&entry));
         }
         self.by_id.insert(id, entry);
@@ -144,12 +144,12 @@ impl TokenLookup {
 
     pub(super) fn remove(&mut self, id: &str) -> Option<Arc<TokenEntry>> {
         let (id, entry) = self.by_id.remove_entry(id)?;
-        if let Some(pattern) = &entry.token.certificate
-            && let Some(entries) = self.by_certificate.get_mut(pattern)
+        if let Some(pattern) = &entry.token.holder
+            && let Some(entries) = self.by_holder.get_mut(pattern)
         {
             entries.remove(&(Reverse(entry.token.created_at), id));
             if entries.is_empty() {
-                self.by_certificate.remove(pattern);
+                self.by_holder.remove(pattern);
             }
         }
         Some(entry)
@@ -215,8 +215,8 @@ pub struct Token {
     pub created_at: SystemTime,
     /// `None` if the token never expires.
     pub expires_at: Option<SystemTime>,
-    /// The client certificates that the token applies to. Such a token has no secret.
-    pub certificate: Option<CertificatePattern>,
+    /// The callers that the token applies to, if it has no secret.
+    pub holder: Option<Holder>,
     /// When a call last used the token, in whole seconds.
     pub last_used_at: Option<SystemTime>,
     /// The ID of the replacement, if the token has been rotated.

@@ -1,5 +1,5 @@
-//! The token table. A caller authenticates with a token's secret, with a client certificate that matches the
-//! token's pattern, or with a signature made with its access key.
+//! The token table. A caller authenticates with a token's secret, with a client certificate or a JWT that matches
+//! the token's pattern, or with a signature made with its access key.
 //!
 //! The table never reads a clock; callers pass the time. An expired token is rejected like an unknown one.
 //!
@@ -10,6 +10,7 @@
 
 mod access_key;
 mod entry;
+mod holder;
 mod row;
 
 use std::collections::BTreeMap;
@@ -17,9 +18,11 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
 pub use access_key::{AccessKey, Secret, SigningKey};
-use bbq_types::{CertificateNames, CertificatePattern, RowChange, RowTable, SignedBy};
+use bbq_types::{CertificateNames, RowChange, RowTable, SignedBy};
 use entry::{SecretHash, TokenEntry, TokenLookup, TokensById};
 pub use entry::{Token, token_id_of};
+pub(crate) use holder::SUBJECT_BYTES_MAX;
+pub use holder::{Holder, InvalidSubjectPattern, SubjectPattern};
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::identity::{Grant, Identity};
@@ -126,11 +129,22 @@ impl TokenTable {
         names: &CertificateNames,
         now: SystemTime,
     ) -> Option<Arc<Identity>> {
+        self.authenticate_holder(names.patterns().map(Holder::Certificate), now)
+    }
+
+    /// Likewise for the subject of a verified JWT.
+    pub(crate) fn authenticate_subject(&self, subject: &str, now: SystemTime) -> Option<Arc<Identity>> {
+        self.authenticate_holder(SubjectPattern::matching(subject).map(Holder::Subject), now)
+    }
+
+    fn authenticate_holder(
+        &self,
+        holders: impl Iterator<Item = Holder>,
+        now: SystemTime,
+    ) -> Option<Arc<Identity>> {
         let tokens = self.read();
-        let mut candidates = names
-            .patterns()
-            .filter_map(|pattern| tokens.by_certificate.get(&pattern))
-            .flat_map(BTreeMap::values);
+        let mut candidates =
+            holders.filter_map(|holder| tokens.by_holder.get(&holder)).flat_map(BTreeMap::values);
         candidates.find(|entry| entry.is_valid(now)).map(|entry| entry.record_use(now))
     }
 
@@ -201,10 +215,10 @@ impl TokenTable {
         Ok(Plan { changes, result: (token, Secret(secret.to_owned())) })
     }
 
-    /// Plans a token without a secret, for clients whose certificate matches `certificate`.
-    pub fn plan_create_for_certificate(
+    /// Plans a token without a secret, for the callers that match `holder`.
+    pub fn plan_create_for(
         &self,
-        certificate: CertificatePattern,
+        holder: Holder,
         name: &str,
         grants: Vec<Grant>,
         time_to_live: Option<Duration>,
@@ -212,7 +226,7 @@ impl TokenTable {
     ) -> Result<Plan<Token>, CreateError> {
         let Plan { mut changes, result: (token, _) } =
             new_token(&self.read().by_id, name, grants, time_to_live, now)?;
-        let token = Token { certificate: Some(certificate), ..token };
+        let token = Token { holder: Some(holder), ..token };
         changes.push(row::put(&token, None));
         Ok(Plan { changes, result: token })
     }
@@ -376,7 +390,7 @@ fn new_token(
         grants,
         created_at,
         expires_at,
-        certificate: None,
+        holder: None,
         last_used_at: None,
         replaced_by: None,
         access_key: None,
@@ -424,7 +438,7 @@ pub enum RevokeError {
 pub enum RotateError {
     #[error("there is no such token; `bbq token list` shows the token IDs")]
     NotFound,
-    #[error("this token is for client certificates and has no secret; renew the certificates instead")]
+    #[error("this token is for client certificates or JWTs, and has no secret; renew those instead")]
     NoSecret,
     #[error("this token was already replaced by token {0}; rotate the replacement instead")]
     Replaced(String),

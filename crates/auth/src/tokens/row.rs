@@ -6,7 +6,8 @@
 //! ```
 //!
 //! A token may also have the fields `last_used_at_ms` and `replaced_by`. A token for client certificates has
-//! `certificate` instead of `sha256`. One with an access key has `access_key`, with `namespace` and `salt`, and
+//! `certificate` instead of `sha256`, and one for JWTs has `subject`, from version 23 on.
+//! One with an access key has `access_key`, with `namespace` and `salt`, and
 //! its `sha256` is that of the access key ID. The store's checksums cover the row, so it has none of its own.
 //!
 //! An unknown field makes a row invalid, because it might restrict the token. A new field is therefore omitted
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access_key::AccessKey;
 use super::entry::{SecretHash, Token, is_id};
+use super::holder::{Holder, SubjectPattern};
 use crate::identity::Grant;
 
 /// The end of the year 9999, the largest `google.protobuf.Timestamp`.
@@ -41,21 +43,15 @@ struct TokenRow {
     replaced_by: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     access_key: Option<AccessKey>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    subject: Option<SubjectPattern>,
 }
 
 /// The change that writes the row of `token`.
 pub(super) fn put(token: &Token, hash: Option<&SecretHash>) -> RowChange {
-    let Token {
-        id,
-        name,
-        grants,
-        created_at,
-        expires_at,
-        certificate,
-        last_used_at,
-        replaced_by,
-        access_key,
-    } = token.clone();
+    let Token { id, name, grants, created_at, expires_at, holder, last_used_at, replaced_by, access_key } =
+        token.clone();
+    let (certificate, subject) = Holder::into_fields(holder);
     let row = TokenRow {
         name,
         sha256: hash.map(SecretHash::to_hexadecimal),
@@ -66,6 +62,7 @@ pub(super) fn put(token: &Token, hash: Option<&SecretHash>) -> RowChange {
         last_used_at_ms: last_used_at.map(to_unix_ms),
         replaced_by,
         access_key,
+        subject,
     };
     let row = serde_json::to_vec(&row).expect("strings and numbers can be serialized");
     RowChange { key: RowKey::token(id), value: Some(row.into()) }
@@ -79,10 +76,11 @@ pub(super) fn delete(id: &str) -> RowChange {
 /// Returns `None` if the row is malformed.
 pub(super) fn decode(id: &str, row: &[u8]) -> Option<(Token, Option<SecretHash>)> {
     let row: TokenRow = serde_json::from_slice(row).ok()?;
-    let hash = match (&row.sha256, &row.certificate) {
-        (Some(hash), None) => Some(SecretHash::from_hexadecimal(hash)?),
-        (None, Some(_)) => None,
-        (Some(_), Some(_)) | (None, None) => return None,
+    let (hash, holder) = match (&row.sha256, row.certificate, row.subject) {
+        (Some(hash), None, None) => (Some(SecretHash::from_hexadecimal(hash)?), None),
+        (None, Some(pattern), None) => (None, Some(Holder::Certificate(pattern))),
+        (None, None, Some(pattern)) => (None, Some(Holder::Subject(pattern))),
+        _ => return None,
     };
     let parse_optional_time = |at: Option<u64>| at.map_or(Some(None), |at| from_unix_ms(at).map(Some));
     let token = Token {
@@ -91,7 +89,7 @@ pub(super) fn decode(id: &str, row: &[u8]) -> Option<(Token, Option<SecretHash>)
         grants: row.grants,
         created_at: from_unix_ms(row.created_at_ms)?,
         expires_at: parse_optional_time(row.expires_at_ms)?,
-        certificate: row.certificate,
+        holder,
         last_used_at: parse_optional_time(row.last_used_at_ms)?,
         replaced_by: row.replaced_by,
         access_key: row.access_key,

@@ -165,8 +165,8 @@ fn a_certificate_matches_the_most_specific_pattern() {
     ] {
         let plan = fixture
             .table
-            .plan_create_for_certificate(
-                pattern.parse().unwrap(),
+            .plan_create_for(
+                Holder::Certificate(pattern.parse().unwrap()),
                 name,
                 grant(Permission::Admin, ""),
                 lifetime,
@@ -312,7 +312,7 @@ fn a_row_matches_golden_bytes_and_holds_no_secret() {
         grants: grant(Permission::Publish, "orders*"),
         created_at: at(5),
         expires_at: Some(at(9)),
-        certificate: None,
+        holder: None,
         last_used_at: Some(at(6)),
         replaced_by: Some("ba9876543210".into()),
     };
@@ -336,7 +336,13 @@ fn the_largest_row_is_below_the_sled_value_limit() {
     let pattern = format!("*.{}", "x".repeat(512));
     let hour = Some(Duration::from_secs(3600));
     let table = TokenTable::default();
-    let plan = table.plan_create_for_certificate(pattern.parse().unwrap(), &name, grants, hour, at(1 << 37));
+    let plan = table.plan_create_for(
+        Holder::Certificate(pattern.parse().unwrap()),
+        &name,
+        grants,
+        hour,
+        at(1 << 37),
+    );
     let token = Token { last_used_at: Some(at(1 << 37)), ..plan.unwrap().result };
     assert!(row::put(&token, None).value.unwrap().len() <= 32 << 10);
 }

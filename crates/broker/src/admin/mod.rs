@@ -8,6 +8,7 @@ pub(super) mod explain;
 pub(super) mod explanation;
 
 pub(super) mod peek;
+mod redrive_mark;
 pub(super) mod tokens;
 pub(super) mod topics;
 
@@ -18,9 +19,9 @@ use crate::jobs;
 use bbq_engine::{CreateCheck, Depth, Outcome, Queue, TOMBSTONE_BYTES, Updated, queue_bytes};
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, ClusterVersion, Command, DeliveryStatus, FoundIds, IdClaim, Labels, MessageRef, MoveEntry,
-    MoveKind, MoveTarget, QueueId, QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence,
-    SettingsField, SubQueue, Timestamp,
+    ClusterVersion, Command, DeliveryStatus, FoundIds, IdClaim, Labels, MessageRef, MoveEntry, MoveKind,
+    MoveTarget, QueueId, QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence, SettingsField,
+    SubQueue, Timestamp,
 };
 use std::collections::BTreeSet;
 
@@ -192,6 +193,7 @@ pub(crate) fn move_messages(
     let mut moved_ids = BTreeSet::new();
     let mut superseded = 0;
     let mut would_expire = 0;
+    let now = state.engine().record().clock_offset.wall(batch.now);
     for planned in messages {
         let keys = jobs::MoveKeys::of(state, &planned);
         let MessageMove { message, sub_queue, to: target, .. } = planned;
@@ -216,7 +218,8 @@ pub(crate) fn move_messages(
             superseded += 1;
             continue;
         }
-        let content = content_for_move(&message, IdClaim::Keep, Attributes::new());
+        let content =
+            content_for_move(&message, IdClaim::Keep, redrive_mark::attributes(&message, queue, now));
         // A pending dead letter already counts towards the limits of its own queue.
         if id != source
             && let Err(limit) = incoming.entry(id).or_default().try_add(queue, content.size())

@@ -64,7 +64,7 @@ pub(crate) struct AttributesOnly {
     pub(crate) attributes: Attributes,
 }
 
-/// Replaces the attributes whose keys start with `prefix` by `attributes`, and removes the delay and the TTL,
+/// Replaces the attributes whose keys start with `prefix`, or are in `attributes`, by `attributes`, and removes the delay and the TTL,
 /// which must not apply a second time. All other fields are copied without being decoded.
 pub(crate) fn replace_attributes(message: &[u8], prefix: &str, attributes: Attributes) -> Vec<u8> {
     let mut out = Vec::with_capacity(message.len() + 128);
@@ -72,9 +72,9 @@ pub(crate) fn replace_attributes(message: &[u8], prefix: &str, attributes: Attri
         let field = &message[range];
         let is_removed = match number {
             DELAY_FIELD | DELIVER_AT_FIELD | TIME_TO_LIVE_FIELD => true,
-            ATTRIBUTES_FIELD => {
-                decode_attribute(field).is_some_and(|(key, _)| key.starts_with(prefix.as_bytes()))
-            }
+            ATTRIBUTES_FIELD => decode_attribute(field).is_some_and(|(key, _)| {
+                key.starts_with(prefix.as_bytes()) || attributes.keys().any(|new| new.as_bytes() == key)
+            }),
             _ => false,
         };
         if !is_removed {
@@ -83,6 +83,10 @@ pub(crate) fn replace_attributes(message: &[u8], prefix: &str, attributes: Attri
     }
     out.extend_from_slice(&AttributesOnly { attributes }.encode_to_vec());
     out
+}
+
+pub(crate) fn has_attribute_with_prefix(message: &[u8], prefix: &str) -> bool {
+    attributes_in(message).any(|(key, _)| key.starts_with(prefix.as_bytes()))
 }
 
 /// Looks up an attribute in an encoded message.

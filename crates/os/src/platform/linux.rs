@@ -149,17 +149,23 @@ fn cgroup_limit(memberships: &str, mount: &Path) -> Option<u64> {
             // Above `memory.high` the process is throttled so hard that it is a limit too.
             (mount.to_owned(), &["memory.max", "memory.high"][..])
         } else if controllers.split(',').any(|controller| controller == "memory") {
-            (mount.join("memory"), &["memory.limit_in_bytes"][..])
+            (mount.join("memory"), &["memory.limit_in_bytes", "memory.stat"][..])
         } else {
             continue;
         };
         for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
             let texts = files.iter().filter_map(|file| fs::read_to_string(root.join(cgroup).join(file)).ok());
-            // Without a limit, the file says `max`.
-            limits.extend(texts.filter_map(|text| text.trim().parse::<u64>().ok()));
+            limits.extend(texts.filter_map(|text| limit_in(&text)));
         }
     }
     limits.into_iter().min()
+}
+
+/// Parses a file with a limit, which says `max` if there is none. A container on version 1 cannot see the cgroups above
+/// its own, such as that of an ECS task, and finds their limit only in `memory.stat`.
+fn limit_in(text: &str) -> Option<u64> {
+    let inherited = text.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+    inherited.unwrap_or(text).trim().parse().ok()
 }
 
 /// This process's resident bytes that no file backs, and that the kernel therefore cannot reclaim.
@@ -262,6 +268,11 @@ mod tests {
         // A container on version 1 sees the host's path, but its own cgroup is mounted as the root.
         let container = [("memory/memory.limit_in_bytes", "700\n")];
         assert_eq!(limit_with("3:cpu:/x\n4:memory:/docker/1f\n0::/\nnoise", &container), Some(700));
+        let task = [
+            ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("memory/memory.stat", "cache 1\nhierarchical_memory_limit 512\nhierarchical_memsw_limit 9\n"),
+        ];
+        assert_eq!(limit_with("4:memory:/ecs/task/1f\n", &task), Some(512));
     }
 
     #[test]

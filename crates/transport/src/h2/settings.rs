@@ -25,6 +25,9 @@ pub struct H2Settings {
     /// longer.
     #[serde(skip)]
     pub handshake_timeout_ms: u64,
+    /// How long a program's HTTP/1.1 connection may be idle.
+    #[serde(skip)]
+    pub http1_idle_ms: u64,
     /// How often an idle connection is pinged. A larger value delays the detection of a silent client.
     pub keep_alive_ms: u64,
     /// How long to wait for a ping's reply while no data moves. A worker without a session may be busy, so the
@@ -66,6 +69,7 @@ impl Default for H2Settings {
             unauthenticated_max: 512,
             authentication_timeout_ms: 20_000,
             handshake_timeout_ms: 10_000,
+            http1_idle_ms: 620_000,
             keep_alive_ms: 3_000,
             keep_alive_timeout_ms: 7_000,
             stream_window_bytes: 1 << 20,

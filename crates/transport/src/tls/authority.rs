@@ -110,7 +110,12 @@ impl Authority {
             .ok()
             .and_then(|key| KeyPair::try_from(&to_pkcs8(key, &root)?).ok())
             .filter(|key| x509::public_key(&root).as_deref() == Some(key.public_key_raw()))
-            .ok_or("has no private key that matches the CA's certificate")?;
+            .ok_or_else(|| {
+                format!(
+                    "has no usable private key that matches the CA's certificate ({})",
+                    super::pem::KEY_ADVICE
+                )
+            })?;
         Ok(Self { root, key: key.serialize_pem(), previous })
     }
 

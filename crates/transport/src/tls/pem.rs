@@ -17,6 +17,10 @@ use rustls::sign::CertifiedKey;
 use super::error::IdentityError;
 
 const SECTION_START: &str = "-----BEGIN ";
+const ENCRYPTED_KEY: &str = "the key is encrypted; `openssl pkey -in OLD -out NEW` removes the passphrase";
+/// Says which private keys ring can load.
+pub(super) const KEY_ADVICE: &str = "it must be unencrypted, and RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519, so \
+    replace one on P-521. An EC key from keytool lacks its public part, which `openssl ec -in OLD -out NEW` adds";
 
 /// Reads all certificates in a file. Fails if there are none.
 ///
@@ -86,6 +90,7 @@ pub(super) fn read_revocation_lists(
 pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, IdentityError> {
     let text = read_pem_file(path)?;
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
+        _ if text.contains("ENCRYPTED") => IdentityError::unusable(path, &ENCRYPTED_KEY),
         pem::Error::NoItemsFound => IdentityError::NoKey { path: path.to_owned() },
         other => not_pem(path, &other),
     })
@@ -126,7 +131,7 @@ pub(super) fn load_certified_key(
     let signer = provider
         .key_provider
         .load_private_key(read_private_key(key_path)?)
-        .map_err(|error| IdentityError::unusable(key_path, &error))?;
+        .map_err(|_| IdentityError::unusable(key_path, &format!("the key cannot be used; {KEY_ADVICE}")))?;
     let certified = CertifiedKey::new(chain, signer);
     match certified.keys_match() {
         Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => {

@@ -330,3 +330,34 @@ fn an_authority_reads_a_key_in_sec1() {
     );
     assert_eq!(Authority::from_pem(text.as_bytes()), Ok(authority));
 }
+
+/// A file that openssl or keytool has made.
+fn sample(name: &str) -> std::path::PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tls/samples").join(name)
+}
+
+#[test]
+fn a_key_that_cannot_be_used_gets_its_remedy() {
+    let load =
+        |name| ServerIdentity::load(&CertificateFiles { certificate: sample(name), key: sample(name) });
+    for (name, remedy) in [
+        ("p521.pem", "P-256, P-384"),
+        ("keytool.pem", "openssl ec -in"),
+        ("encrypted.pem", "openssl pkey -in"),
+    ] {
+        let error = load(name).map(drop).unwrap_err().to_string();
+        assert!(error.contains(name) && error.contains(remedy), "{error}");
+    }
+    load("keytool-after-openssl-ec.pem").unwrap();
+}
+
+#[test]
+fn a_list_of_version_1_is_used_and_a_ca_on_p521_gets_its_remedy() {
+    let trust = |ca, crl: Option<&str>| {
+        let config = ClientAuthConfig { ca: sample(ca), crl: crl.map(sample), auth: ClientAuth::Required };
+        trust::TrustStore::new(trust::TrustFiles::read(&config)?, &config)
+    };
+    assert!(trust("list-version-1.pem", Some("list-version-1.pem")).unwrap().crl_expiry().is_some());
+    let error = trust("p521.pem", None).map(drop).unwrap_err().to_string();
+    assert!(error.contains("P-521") && error.contains("P-256"), "{error}");
+}

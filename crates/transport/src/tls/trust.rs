@@ -70,9 +70,29 @@ impl TrustFiles {
     }
 }
 
+/// Fails if no CA has a key whose signatures ring can verify. In a bundle, such a CA gets only a warning.
+fn check_key_types(cas: &[CertificateDer<'_>], path: &std::path::Path) -> Result<(), IdentityError> {
+    const PROBLEM: &str = "has a key that cannot be used, such as one on P-521; use a CA with an RSA, P-256, P-384 or Ed25519 key";
+    let algorithms = crypto_provider().signature_verification_algorithms.all;
+    let is_supported = |ca: &&CertificateDer<'_>| {
+        // A malformed certificate gets its own error later.
+        x509::public_key_algorithm(ca)
+            .is_none_or(|own| algorithms.iter().any(|known| own.ends_with(&known.public_key_alg_id())))
+    };
+    let (supported, others): (Vec<_>, Vec<_>) = cas.iter().partition(is_supported);
+    if supported.is_empty() {
+        return Err(IdentityError::unusable(path, &format!("the CA {PROBLEM}")));
+    }
+    for other in others {
+        tracing::warn!(ca = x509::common_name(other), "this CA in tls.client_ca {PROBLEM}");
+    }
+    Ok(())
+}
+
 impl TrustStore {
     /// `config` has the paths for errors.
     pub(super) fn new(files: TrustFiles, config: &ClientAuthConfig) -> Result<Self, IdentityError> {
+        check_key_types(&files.cas, &config.ca)?;
         let mut trusted = files.cas.clone();
         let mut lists = None;
         if let Some((path, ders)) = config.crl.as_ref().zip(files.lists.as_ref()) {

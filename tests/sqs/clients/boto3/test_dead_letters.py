@@ -102,6 +102,27 @@ class MoveTasks(Case):
         self.assertEqual([self.counts(it)[0] for it in [url, dead, other]], [0, 0, 3])
         self.assertEqual([len(self.tasks(dead)), len(self.tasks(dead, MaxResults=10))], [1, 2])
 
+    def test_a_redriven_message_is_a_new_one_each_time(self):
+        for create, ids in [
+            (self.queue, {}),
+            (self.fifo, {"MessageGroupId": "g", "MessageDeduplicationId": "d"}),
+        ]:
+            dead = create()
+            url = create(RedrivePolicy=self.redrive_policy(dead))
+            self.send(url, **ids)
+            lives = []
+            for _ in range(3):
+                message = self.receive_one(url, VisibilityTimeout=0)
+                letter = self.receive_one(dead, VisibilityTimeout=0)
+                [life] = {(it["MessageId"], int(it["Attributes"]["SentTimestamp"])) for it in (message, letter)}
+                self.assertNotIn("MessageAttributes", message)
+                lives.append(life)
+                self.until_counts(dead, 1, 0, 0)
+                self.start(dead)
+                eventually("the task to end", lambda dead=dead: self.tasks(dead)[0]["Status"] == "COMPLETED")
+            self.assertEqual(len({id for id, _ in lives}), 3)
+            self.assertTrue(lives[0][1] < lives[1][1] < lives[2][1], lives)
+
     def test_a_slow_task_excludes_others_until_it_is_cancelled(self):
         url, dead = self.with_dead_letters(200)
         handle = self.start(dead, MaxNumberOfMessagesPerSecond=1)

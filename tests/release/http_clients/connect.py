@@ -1,0 +1,45 @@
+"""Python's connectrpc publishes, receives and subscribes. The arguments are its protocol and its HTTP version."""
+
+import os
+import sys
+from pathlib import Path
+
+from connectrpc.client import ConnectClientSync
+from connectrpc.compat import google_protobuf_binary_codec
+from connectrpc.compression.gzip import GzipCompression
+from connectrpc.method import IdempotencyLevel, MethodInfo
+from connectrpc.protocol import ProtocolType
+from pyqwest import HTTPVersion, SyncClient, SyncHTTPTransport
+
+from bbq_client import proto
+
+protocol, version = sys.argv[1:]
+transport = SyncHTTPTransport(tls_ca_cert=Path(os.environ["CA"]).read_bytes(), http_version=getattr(HTTPVersion, version))
+client = ConnectClientSync(
+    os.environ["URL"],
+    codec=google_protobuf_binary_codec(),
+    protocol=ProtocolType[protocol],
+    # The default up to version 0.14.
+    send_compression=GzipCompression(),
+    http_client=SyncClient(transport),
+)
+
+
+def call(name, execute=client.execute_unary, **fields):
+    request, response = getattr(proto, f"{name}Request"), getattr(proto, f"{name}Response")
+    method = MethodInfo(name, "bbq.v1.QueueService", request, response, IdempotencyLevel.UNKNOWN)
+    headers = {"authorization": f"Bearer {os.environ['TOKEN']}"}
+    return execute(request=request(queue=os.environ["QUEUE"], **fields), method=method, headers=headers)
+
+
+def handle(response, **fields):
+    for delivery in response.deliveries:
+        print(delivery.message.body.decode())
+        call("Ack", receipts=[delivery.receipt], **fields)
+
+
+call("Publish", messages=[{"body": b"received"}])
+handle(call("Receive", wait={"seconds": 20}))
+call("Publish", messages=[{"body": b"streamed"}])
+for response in call("Subscribe", client.execute_server_stream):
+    handle(response, leave=True)
