@@ -50,7 +50,7 @@ class _Trace(tuple[type[BaseException], BaseException, TracebackType | None]):
 def _format_own_trace(record: logging.LogRecord) -> bool:
     """A filter. Formatters print `exc_text` if it is set, and error trackers still find the exception."""
     if isinstance(record.exc_info, _Trace):
-        record.exc_text = format_traceback(record.exc_info[1])
+        escape_record(record)
     return True
 
 

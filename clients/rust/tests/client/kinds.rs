@@ -226,7 +226,8 @@ async fn only_a_crash_takes_the_second_attempt_from_a_job() {
         (PLAIN, true, AttemptEnd::Nacked, true),
         (PLAIN, true, AttemptEnd::Unspecified, true),
     ] {
-        let (mut fake, hook) = (Fake::start().await, Hook::default());
+        let mut fake = Fake::start().await;
+        let hook = Hook::default();
         let client = fake.client(Transport::Auto).await;
         let worker =
             tokio::spawn(client.work("q", hook.router(kind).into_handler()).until(pending()).into_future());
