@@ -15,7 +15,17 @@ from contextlib import ExitStack
 import pytest
 from bbq_client import Client, Message, Profile, proto
 from conftest import BINARY, ROOT, Shell
-from generated_workers import RUBY, RUBY_PUBLISHER, RUN_RUBY, build, start_envoy
+from generated_workers import (
+    EXAMPLES,
+    PYTHON,
+    RUBY,
+    RUBY_PUBLISHER,
+    RUN_RUBY,
+    build,
+    build_cpp,
+    ping_options,
+    start_envoy,
+)
 from launcher import HOST, READY_BANNER, TIMEOUT, Process, Server, eventually
 
 FULL = os.environ.get("BBQ_ACCEPTANCE") == "1"
@@ -44,6 +54,8 @@ OVER_QUIC = ("go", "direct", "unordered")
 KEYS = 4
 # Even the short one outlasts the server's keep-alive timeout of 10 s.
 LONG_JOB_SECONDS = 45 if FULL else 12
+# Long enough for a worker's own ping to time out, even if that is its second ping of the job.
+PINGED_JOB_SECONDS = 45 if FULL else 25
 
 
 class Site:
@@ -270,8 +282,22 @@ def test_two_workers_share_a_backlog(create):
         case.finish()
 
 
-def test_a_long_job_runs_once_beside_an_idle_worker(create):
-    sleeping, computing = create(ALL), create(DIRECT if FULL else [])
+def test_every_documented_worker_has_the_same_ping_options():
+    options = ping_options(RUBY)
+    for program in (
+        PYTHON,
+        *((EXAMPLES / name).read_text() for name in ("ruby/worker.rb", "cpp/bbq_example.cc")),
+    ):
+        assert ping_options(program) == options, program
+    # A dead server is noticed within the default of broker.session_grace_ms.
+    assert options["grpc.keepalive_time_ms"] + options["grpc.keepalive_timeout_ms"] < 15_000
+
+
+def test_a_job_longer_than_the_pings_runs_once_beside_an_idle_worker(site, create, tmp_path):
+    site.commands["cpp"] = build_cpp(tmp_path)
+    # Whether C++ reads an answer too late depends on the phase of two timers, so several workers try.
+    others = [("ruby_session", "direct", "unordered")] + [("cpp", "direct", "unordered")] * 8
+    sleeping, computing = create(ALL + others), create(DIRECT if FULL else [])
     cases = sleeping + computing
     for case in cases:
         case.start_worker()
@@ -279,7 +305,7 @@ def test_a_long_job_runs_once_beside_an_idle_worker(create):
     for case in cases:
         case.wait_for("both workers", lambda: case.stats().consumers == 2)
     for case in cases:
-        case.publish(f"{'sleep' if case in sleeping else 'compute'} {LONG_JOB_SECONDS}")
+        case.publish(f"{'sleep' if case in sleeping else 'compute'} {PINGED_JOB_SECONDS}")
     for case in cases:
         case.finish()
 

@@ -40,11 +40,12 @@ std::shared_ptr<grpc::Channel> Connect(const std::string& address, const std::st
   tls.pem_root_certs = ReadFile(ca_file);
   auto credentials = grpc::CompositeChannelCredentials(grpc::SslCredentials(tls), grpc::AccessTokenCredentials(token));
   grpc::ChannelArguments arguments;
-  // Keep-alive pings let an idle stream detect a dead server within 10 s.
-  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS, 5'000);
-  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS, 5'000);
-  arguments.SetInt("grpc.http2.ping_timeout_ms", 5'000);
-  arguments.SetInt(GRPC_ARG_HTTP2_MAX_PINGS_WITHOUT_DATA, 0);
+  // Pings detect a dead server within 14 s. During a job, gRPC reads their answers only every 5 s, so a shorter
+  // timeout would end healthy streams.
+  arguments.SetInt("grpc.keepalive_time_ms", 3000);
+  arguments.SetInt("grpc.keepalive_timeout_ms", 11000);
+  arguments.SetInt("grpc.http2.ping_timeout_ms", 11000);
+  arguments.SetInt("grpc.http2.max_pings_without_data", 0);
   return grpc::CreateCustomChannel(address, credentials, arguments);
 }
 

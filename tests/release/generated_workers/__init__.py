@@ -12,12 +12,20 @@ import sys
 from functools import cache
 from pathlib import Path
 
-from conftest import ROOT, blocks
+from conftest import ROOT, blocks, pages
 from launcher import HOST, free_port
 
 HERE = Path(__file__).parent
 (PYTHON,) = (block for block in blocks("../README.md") if "QueueServiceStub" in block)
 RUBY, RUN_RUBY, GO, GO_TEMPLATE, BUILD_GO, RUBY_PUBLISHER, GO_DIAL = blocks("guides/other-languages.md")
+(RUBY_SESSION,) = pages.blocks("docs/guides/other-languages.md", "worker ruby")
+EXAMPLES = ROOT / "clients/examples"
+PING_OPTION = re.compile(r'"(grpc\.[\w.]*(?:keepalive|ping)\w*)"(?:,| =>) (\d+)')
+
+
+def ping_options(program):
+    """The options of gRPC's core about pings that a program sets, by name."""
+    return {name: int(value) for name, value in PING_OPTION.findall(program)}
 
 
 def _replace(text, replacements):
@@ -68,7 +76,30 @@ def _ruby(directory):
         RUBY, {"puts delivery": "job delivery", ", tls,": either, "SubscribeRequest.new(": named}
     )
     (directory / "worker.rb").write_text(_with_variables(program, 'ENV["{}"]'))
-    return {"ruby": ["ruby", "-I", directory, "-r", "job", directory / "worker.rb"]}
+    session = {
+        "worker.run": "$stdout.sync = true\nworker.run",
+        "puts delivery": "job delivery",
+        '"worker"': f'"{EXAMPLES}/ruby/worker"',
+    }
+    (directory / "session.rb").write_text(_with_variables(_replace(RUBY_SESSION, session), 'ENV["{}"]'))
+    ruby = ["ruby", "-I", directory, "-r", "job"]
+    return {"ruby": [*ruby, directory / "worker.rb"], "ruby_session": [*ruby, directory / "session.rb"]}
+
+
+def build_cpp(directory):
+    """Returns the command of worker.cc, with the guide's ping options."""
+    subprocess.check_output([ROOT / "tools/generate-client", "cpp", directory])
+    flags = subprocess.check_output(["pkg-config", "--cflags", "--libs", "grpc++", "protobuf"], text=True)
+    compiler = ["g++", "-std=c++23", "-w", "-I."]
+    # gRPC's headers take most of the time, so its two users are one unit.
+    units = [
+        ["-include", "bbq/v1/queue_service.grpc.pb.cc", HERE / "worker.cc"],
+        ["bbq/v1/message.pb.cc", "bbq/v1/queue_service.pb.cc"],
+    ]
+    compiling = [subprocess.Popen([*compiler, "-c", *unit, *flags.split()], cwd=directory) for unit in units]
+    assert [each.wait() for each in compiling] == [0, 0]
+    subprocess.check_call([*compiler, "-o", "worker", *directory.glob("*.o"), *flags.split()], cwd=directory)
+    return [directory / "worker", *(str(word) for option in ping_options(RUBY).items() for word in option)]
 
 
 def _run_go(script, module):
