@@ -84,9 +84,9 @@ func TestAConnectionThatWasClosedBeforeItsFirstCallIsReplaced(t *testing.T) {
 func TestATimeoutNamesThePreviousError(t *testing.T) {
 	logged(t)
 	obstacles := map[string]func(call){
-		"RBAC: access denied": func(c call) {
-			denial := connect.NewError(connect.CodePermissionDenied, "RBAC: access denied")
-			check(connecthttp.NewErrorWriter().Write(c.writer, c.request, denial))
+		"no healthy upstream": func(c call) {
+			failure := connect.NewError(connect.CodeUnavailable, "no healthy upstream")
+			check(connecthttp.NewErrorWriter().Write(c.writer, c.request, failure))
 		},
 		"INTERNAL_ERROR": func(call) { panic(http.ErrAbortHandler) },
 	}
@@ -106,10 +106,6 @@ func TestATimeoutNamesThePreviousError(t *testing.T) {
 	}
 	for cause, obstacle := range obstacles {
 		for method, do := range calls {
-			if method == "Subscribe" && cause == "RBAC: access denied" {
-				// A subscription that has never opened fails at once with the denial.
-				continue
-			}
 			t.Run(method+" "+cause, func(t *testing.T) {
 				proxy, client := proxied(t)
 				queue := newQueue(t, direct(t))

@@ -3,6 +3,10 @@ package bbq
 // The token and the certificates of a running client, whose files may be renewed late.
 
 import (
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/elliptic"
+	"crypto/rsa"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -26,6 +30,21 @@ var tokenPattern = regexp.MustCompile(`(^|[/\\ "'])(bbq_[\w-]{32,}|eyJ[\w-]{8,})
 
 var errTokenAsPath = errors.New("the token file's name looks like a token, and there is no such file; " +
 	"pass a token in " + tokenVariable + ", or as `token` of the profile")
+
+// pemSeparator separates the sections of files that were joined without a final line break, as Vault's lack.
+var pemSeparator = strings.NewReplacer("----------BEGIN", "-----\n-----BEGIN")
+
+var encryptedKeyPattern = regexp.MustCompile(`BEGIN ENCRYPTED PRIVATE KEY|Proc-Type: 4,ENCRYPTED`)
+
+const rsaBitsMin = 2048
+
+var (
+	errEncryptedKey = errors.New("`client_key` of the profile is encrypted; " +
+		"decrypt it with `openssl pkey -in KEY -out NEW_KEY`")
+	errUnsupportedKey = errors.New("`client_key` of the profile must be ECDSA P-256 or P-384, Ed25519, or RSA of " +
+		"2048 to 4096 bits; get a certificate for a new key from " +
+		"`openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out NEW_KEY`")
+)
 
 // credentials holds a profile's token and certificates, and rereads their files while the client runs.
 //
@@ -120,6 +139,37 @@ func (c *credentials) awaitsRenewal(failure *Error) bool {
 			"error", failure)
 	}
 	return true
+}
+
+// clientIdentity parses a client's certificate chain and key from PEM.
+func clientIdentity(chain, key []byte) (tls.Certificate, error) {
+	if encryptedKeyPattern.Match(key) {
+		return tls.Certificate{}, errEncryptedKey
+	}
+	pair, err := tls.X509KeyPair(chain, key)
+	if err != nil {
+		// Go cannot even parse some kinds of key, such as secp256k1 and Ed448.
+		return pair, fmt.Errorf("`client_certificate` and `client_key` of the profile: %w; "+
+			"if they belong together: %w", err, errUnsupportedKey)
+	}
+	// TLS would leave out a certificate with another kind of key, and the server would miss a token.
+	if !isVerifiable(pair.PrivateKey) {
+		return pair, errUnsupportedKey
+	}
+	return pair, nil
+}
+
+// isVerifiable reports whether the server can verify the signatures of a private key.
+func isVerifiable(key any) bool {
+	switch key := key.(type) {
+	case *rsa.PrivateKey:
+		return key.N.BitLen() >= rsaBitsMin
+	case *ecdsa.PrivateKey:
+		return key.Curve == elliptic.P256() || key.Curve == elliptic.P384()
+	case ed25519.PrivateKey:
+		return true
+	}
+	return false
 }
 
 func readToken(path string) (string, error) {

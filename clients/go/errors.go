@@ -3,7 +3,7 @@ package bbq
 // The errors of the package, and the conversion of a failed call.
 //
 // Invariant: an answer is BBQ's only if it has an ErrorInfo of BBQ's domain. Anything else comes from a proxy
-// or a library, and is a transport failure with an unknown outcome.
+// or a library, and is a transport failure with an unknown outcome, except that a proxy's denial is final.
 
 import (
 	"context"
@@ -59,7 +59,7 @@ type Snooze time.Duration
 func (s Snooze) Error() string { return "snooze for " + time.Duration(s).String() }
 
 // Error is the failure of a call. A lost connection, or an answer that is not from BBQ, such as the error page
-// of a proxy, has the code Unavailable and no Reason.
+// of a proxy, has the code Unavailable and no Reason. A proxy's denial has PermissionDenied and no Reason.
 type Error struct {
 	// Code is the gRPC status code, such as connect.CodeNotFound.
 	Code connect.Code
@@ -242,10 +242,18 @@ func refusalError(refusal *bbqv1.PublishError) *Error {
 		Reason: refusal.GetReason(), unprocessed: true, stores: true}
 }
 
+// proxyDenial returns the error for a call that a proxy's policy forbids.
+func proxyDenial(from *url.URL, procedure, answer string) *Error {
+	return &Error{Code: connect.CodePermissionDenied, Message: fmt.Sprintf(
+		"a proxy at %s denied %s: %s; allow that method in the proxy's policy", from, procedure, answer)}
+}
+
 // notGRPC returns the error for a response such as a proxy's error page.
-func notGRPC(from *url.URL, response *http.Response) *Error {
+func notGRPC(from *url.URL, procedure string, response *http.Response) *Error {
 	kind := misconfigured
 	switch response.StatusCode {
+	case http.StatusForbidden:
+		return proxyDenial(from, procedure, "HTTP status 403")
 	case http.StatusTooManyRequests, http.StatusBadGateway, http.StatusServiceUnavailable,
 		http.StatusGatewayTimeout:
 		kind = serverDown
@@ -269,7 +277,7 @@ func callError(from *url.URL, err error) *Error {
 }
 
 // attemptError is callError for an attempt that may have got a status, from BBQ or from a proxy.
-func attemptError(from *url.URL, err error, trailer *connect.Header) *Error {
+func attemptError(from *url.URL, procedure string, err error, trailer *connect.Header) *Error {
 	// IsRemote cannot tell a status from a broken response: connect sets it on every error of a call.
 	status, ok := errors.AsType[*connect.Error](err)
 	if !ok || trailer.Get("Grpc-Status") != strconv.Itoa(int(status.Code())) {
@@ -281,6 +289,8 @@ func attemptError(from *url.URL, err error, trailer *connect.Header) *Error {
 	failure := callError(from, err)
 	switch status.Code() {
 	case connect.CodeUnavailable, connect.CodeCanceled, connect.CodeInternal, connect.CodeDeadlineExceeded:
+	case connect.CodePermissionDenied:
+		return proxyDenial(from, procedure, status.Message())
 	default:
 		failure.kind = misconfigured
 	}

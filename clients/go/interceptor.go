@@ -66,6 +66,8 @@ type interceptor struct {
 // route is the state of one attempt.
 type route struct {
 	channel *channel
+	// procedure is the path of the method.
+	procedure string
 	// header has the client's own headers, which replace the caller's.
 	header http.Header
 	// info is the attempt's own, because concurrent calls may share the caller's.
@@ -90,20 +92,20 @@ func (i *interceptor) Do(request *http.Request) (*http.Response, error) {
 	if response.StatusCode != http.StatusOK ||
 		!strings.HasPrefix(response.Header.Get("Content-Type"), "application/grpc") {
 		_ = response.Body.Close()
-		return nil, notGRPC(to, response)
+		return nil, notGRPC(to, route.procedure, response)
 	}
 	i.connection.discover(response.Header)
 	return response, nil
 }
 
 // newRoute returns the route of an attempt on a channel, and the context that carries the route to Do.
-func (i *interceptor) newRoute(ctx context.Context, channel *channel) (context.Context, route) {
+func (i *interceptor) newRoute(ctx context.Context, channel *channel, spec connect.Spec) (context.Context, route) {
 	caller, _ := connect.CallInfoForClientContext(ctx)
 	ctx, info := connect.NewClientContext(ctx)
 	for key, values := range caller.RequestHeader().All() {
 		info.RequestHeader().SetValues(key, values)
 	}
-	route := route{channel: channel, header: http.Header{}, info: info}
+	route := route{channel: channel, procedure: spec.Procedure, header: http.Header{}, info: info}
 	if token := i.connection.credentials.tokenAt(time.Now()); token != "" {
 		route.header.Set("Authorization", "Bearer "+token)
 	}
@@ -281,7 +283,7 @@ func (i *interceptor) attempt(ctx context.Context, call *unaryCall) (*channel, *
 		return nil, failure
 	}
 	defer i.connection.release(channel)
-	ctx, route := i.newRoute(ctx, channel)
+	ctx, route := i.newRoute(ctx, channel, call.spec)
 	if call.attempt != "" {
 		route.header.Set(attemptHeader, call.attempt)
 	}
@@ -303,7 +305,7 @@ func (i *interceptor) answered(failure *Error) {
 // failed converts the error of an attempt, and leaves its channel if another may do better.
 func (i *interceptor) failed(ctx context.Context, route route, err error) *Error {
 	used := route.channel
-	failure := attemptError(used.to, err, route.info.ResponseTrailer())
+	failure := attemptError(used.to, route.procedure, err, route.info.ResponseTrailer())
 	deadline, hasDeadline := ctx.Deadline()
 	switch {
 	case failure.Reason != "":
@@ -316,7 +318,7 @@ func (i *interceptor) failed(ctx context.Context, route route, err error) *Error
 			i.connection.abandon(used)
 		}
 	case failure.kind == final:
-		// The request could not be encoded.
+		// The request could not be encoded, or a proxy has denied it.
 	case i.connection.ctx.Err() != nil:
 		failure = closedError("the client was closed during the call")
 		failure.unprocessed = false
@@ -386,7 +388,7 @@ func (i *interceptor) openStream(
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	context.AfterFunc(ctx, func() { i.connection.release(channel) })
-	ctx, route := i.newRoute(ctx, channel)
+	ctx, route := i.newRoute(ctx, channel, spec)
 	opened, err := next(ctx, spec)
 	if err != nil {
 		defer cancel()

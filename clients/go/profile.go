@@ -318,9 +318,9 @@ func (p *Profile) tls() (*tls.Config, error) {
 		if err != nil {
 			return nil, err
 		}
-		pair, err := tls.X509KeyPair(certificate, key)
+		pair, err := clientIdentity(certificate, key)
 		if err != nil {
-			return nil, fmt.Errorf("`client_certificate` and `client_key` of the profile: %w", err)
+			return nil, err
 		}
 		config.Certificates = []tls.Certificate{pair}
 	}
@@ -329,12 +329,12 @@ func (p *Profile) tls() (*tls.Config, error) {
 
 func (p *Profile) pem(key, value string) ([]byte, error) {
 	if inline(value) {
-		return []byte(value), nil
+		return []byte(pemSeparator.Replace(value)), nil
 	}
 	text, err := readText(value)
 	if err != nil {
 		return nil, fmt.Errorf("cannot read `%s` of the profile: %w", key, err)
 	}
 	// A file that was joined from several can have a byte order mark before each section.
-	return []byte(strings.ReplaceAll(text, byteOrderMark, "")), nil
+	return []byte(pemSeparator.Replace(strings.ReplaceAll(text, byteOrderMark, ""))), nil
 }

@@ -26,9 +26,9 @@ class Worker
   Job = Struct.new(:delivery, :thread, :cancelled_at)
 
   CHANNEL_ARGS = {
-    "grpc.keepalive_time_ms" => 5000,
-    "grpc.keepalive_timeout_ms" => 5000,
-    "grpc.http2.ping_timeout_ms" => 5000,
+    "grpc.keepalive_time_ms" => 3000,
+    "grpc.keepalive_timeout_ms" => 11000,
+    "grpc.http2.ping_timeout_ms" => 11000,
     "grpc.http2.max_pings_without_data" => 0,
     # A session waits only 3 s for its worker to reconnect.
     "grpc.initial_reconnect_backoff_ms" => 100,
@@ -138,6 +138,8 @@ class Worker
     details = error.to_rpc_status&.details || []
     from_bbq = details.any? { |detail| detail.unpack(Google::Rpc::ErrorInfo)&.domain == "bbq.v1" }
     return details.any? { |detail| detail.is(Google::Rpc::RetryInfo) } if from_bbq
+
+    return false if error.is_a?(GRPC::PermissionDenied) # by a proxy's policy
 
     @connected || error.is_a?(GRPC::Unavailable)
   end

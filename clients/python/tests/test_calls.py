@@ -111,8 +111,8 @@ class Calls(ServerTest):
 
         with mock.patch("bbq_client._rpc.Attempt", return_value=mock.Mock(single=answer)):
             for call in (self.client.ensure_queue, lambda queue: self.client.publish(queue, "x")):
-                errors += [DeadlineExceeded("no response"), transport_failure("RBAC: access denied")]
-                with self.assertRaisesRegex(DeadlineExceeded, "; previous error: RBAC: access denied"):
+                errors += [DeadlineExceeded("no response"), transport_failure("no healthy upstream")]
+                with self.assertRaisesRegex(DeadlineExceeded, "; previous error: no healthy upstream"):
                     await call(self.queue)
 
     async def test_a_silent_connection_is_left_even_if_calls_end_before_a_ping_is_due(self) -> None:

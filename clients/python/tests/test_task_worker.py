@@ -653,3 +653,12 @@ def test_syncing_the_schedules_exits_and_runs_no_job(server: EphemeralServer, tm
         worker.start("--sync-schedules", "--queue", queue)
         assert worker.process.wait(TIMEOUT) == 0
         assert (client.list_schedules(queue), job.status().state) == ([], "ready")
+
+
+def test_a_worker_names_the_schedules_that_no_task_declares(worker: Worker) -> None:
+    client, queue = worker.client, worker.queue
+    client.ensure_queue(queue)
+    removed = Message(b"", kind="removed", id="cron:removed")
+    client.ensure_schedule(f"{queue}.cron.removed", cron="@yearly", queue=queue, message=removed)
+    worker.start("--queue", queue)
+    until(lambda: f"declares the schedules {queue}.cron.removed;" in worker.log.read_text())

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - An error's message is a single line.
 //! - A status is BBQ's answer only if it has an `ErrorInfo` of BBQ's domain. Anything else comes from a proxy
-//!   or a library, and is a transport failure with an unknown outcome.
+//!   or a library, and is a transport failure with an unknown outcome, except that a proxy's denial is final.
 //! - An error is marked as unprocessed only if the server certainly did nothing. Retries depend on that.
 //! - An error created by the client passes through tonic's stubs unchanged, as the source of a `Status`.
 
@@ -69,6 +69,8 @@ pub(crate) enum Origin {
     Misconfiguration,
     /// The server has rejected the client's certificate in the TLS handshake.
     ClientCertificate,
+    /// A proxy's policy forbids the call.
+    ProxyDenial,
 }
 
 /// Why an ack, nack or extension failed for one receipt.
@@ -119,7 +121,8 @@ pub enum Error {
     /// The token or certificate is missing, unknown, expired or revoked.
     #[error("{}", .0.message)]
     Unauthenticated(CallError),
-    /// The token lacks the permission for this call on this resource.
+    /// The token lacks the permission for this call on this resource. Without a [reason](Error::reason), a proxy
+    /// has denied the call.
     #[error("{}", .0.message)]
     PermissionDenied(CallError),
     /// The server is shutting down or has no leader, the connection was lost, or the answer was not BBQ's. The
@@ -383,6 +386,17 @@ impl Error {
         Self::Unavailable(CallError { origin: Origin::Misconfiguration, ..CallError::local(message) })
     }
 
+    /// A proxy has denied `call`, which is the method's path if that is known.
+    pub(crate) fn denied_by_proxy(call: &str, answer: &str) -> Self {
+        let message =
+            format!("a proxy denied {call}: {}; allow that method in the proxy's policy", one_line(answer));
+        Self::PermissionDenied(CallError { origin: Origin::ProxyDenial, ..CallError::local(message) })
+    }
+
+    pub(crate) fn unusable_pem(field_name: &str, cause: &dyn std::error::Error) -> Self {
+        Self::Profile(format!("cannot use the profile's `{field_name}`: {cause}"))
+    }
+
     pub(crate) fn certificate_refused(message: String) -> Self {
         Self::Unauthenticated(CallError {
             origin: Origin::ClientCertificate,
@@ -434,6 +448,7 @@ impl Error {
         let code = match &self {
             Self::Closed(_) => Code::Cancelled,
             Self::Unauthenticated(_) => Code::Unauthenticated,
+            Self::PermissionDenied(_) => Code::PermissionDenied,
             _ if self.is_transport_failure() => Code::Unavailable,
             _ => Code::Internal,
         };
@@ -537,6 +552,9 @@ impl From<Status> for Error {
             one_line(if status.message().is_empty() { code.description() } else { status.message() });
         let details = status.get_error_details();
         let Some(info) = details.error_info().filter(|info| info.domain == DOMAIN) else {
+            if code == Code::PermissionDenied {
+                return Self::denied_by_proxy("the call", &message);
+            }
             let message = format!("no answer from BBQ: {message} ({code:?})");
             return match code {
                 // gRPC gives these codes to a broken connection, a reset stream and a proxy's timeout.

@@ -30,6 +30,7 @@ import {
   deadlineExceeded,
   invalidArgument,
   isRefusal,
+  lacksGrant,
 } from "./error.js";
 import { AdminService } from "./gen/bbq/v1/admin_service_pb.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
@@ -218,7 +219,7 @@ export class Connection {
         yield response;
       }
     } catch (status) {
-      throw this.#failed(channel, status as StatusObject, Infinity, signal);
+      throw this.#failed(channel, method, status as StatusObject, Infinity, signal);
     } finally {
       forget();
       call.cancel();
@@ -246,7 +247,7 @@ export class Connection {
   /** Creates a queue with default settings, unless it exists or the token may not. */
   async #createQueue(name: string, deadline: number, signal?: AbortSignal): Promise<void> {
     await this.unary(AdminService.method.createQueue, { name }, deadline, signal).catch((error: BbqError) => {
-      if (error.reason !== "QUEUE_EXISTS" && error.code !== "PERMISSION_DENIED") throw error;
+      if (error.reason !== "QUEUE_EXISTS" && !lacksGrant(error)) throw error;
     });
   }
 
@@ -270,7 +271,7 @@ export class Connection {
       const options = { deadline: Date.now() + Math.ceil(deadline - now()) };
       const onEnd = (status: StatusObject | null, response?: MessageShape<O>) => {
         forget();
-        if (status !== null) return reject(this.#failed(channel, status, deadline, signal));
+        if (status !== null) return reject(this.#failed(channel, method, status, deadline, signal));
         this.#answered();
         resolve(response!);
       };
@@ -307,10 +308,16 @@ export class Connection {
   }
 
   /** Converts the status of a failed attempt, and leaves the channel if another may do better. */
-  #failed(channel: Channel, status: StatusObject, deadline: number, signal?: AbortSignal): BbqError {
+  #failed(
+    channel: Channel,
+    method: DescMethod,
+    status: StatusObject,
+    deadline: number,
+    signal?: AbortSignal,
+  ): BbqError {
     if (this.#isClosed) return new BbqError("CANCELLED", "the client was closed during the call");
     if (signal?.aborted) return new BbqError("CANCELLED", "the call was cancelled");
-    const error = this.#credentials.review(statusError(status, channel.address.url));
+    const error = this.#credentials.review(statusError(status, channel.address.url, path(method)));
     if (error.transport !== undefined && deadline - now() < ATTEMPT_TIME_MIN_MS)
       return deadlineExceeded(status);
     if (status.metadata !== undefined) this.#channels.discover(status.metadata);

@@ -5,7 +5,7 @@
 // - A refused credential that comes from a file is waited for, because its renewal may be late. The exception
 //   is a token that the server has never accepted, which is more likely wrong than late.
 
-import { createPrivateKey, X509Certificate } from "node:crypto";
+import { createPrivateKey, type KeyObject, X509Certificate } from "node:crypto";
 import { existsSync } from "node:fs";
 import { createSecureContext, type SecureContext } from "node:tls";
 
@@ -21,6 +21,9 @@ const TOKEN_AGE_MAX_MS = 1_000;
 const WARNING_INTERVAL_MS = 30_000;
 /** Matches a token of the server, or a JWT. */
 const TOKEN_PATTERN = /bbq_[\w-]{40}|eyJ[\w.-]{20}/;
+const CERTIFICATE = /-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----/g;
+const ENCRYPTED_KEY = /BEGIN ENCRYPTED PRIVATE KEY|Proc-Type: 4,ENCRYPTED/;
+const RSA_BITS_MIN = 2048;
 
 /** The fields of a profile that hold credentials. */
 interface Sources {
@@ -155,24 +158,47 @@ export function readToken(path: string): string {
 }
 
 export function readCertificates(profile: Sources): SecureContext {
-  const [ca, cert, key] = [profile.ca, profile.clientCertificate, profile.clientKey].map(
+  const [authorities, chain, key] = [profile.ca, profile.clientCertificate, profile.clientKey].map(
     (value) => value && pem(value),
   );
   try {
-    // Node.js does not validate `ca`, and falls back to its built-in CAs if the file is empty.
-    if (ca !== undefined) new X509Certificate(ca);
-    if (
-      cert !== undefined &&
-      key !== undefined &&
-      !new X509Certificate(cert).checkPrivateKey(createPrivateKey(key))
-    ) {
-      throw new Error("`client_key` is not the key of `client_certificate`");
-    }
-    return createSecureContext({ ca, cert, key });
+    const ca = authorities === undefined ? undefined : certificates(authorities, "ca");
+    const cert = chain === undefined ? undefined : certificates(chain, "client_certificate");
+    if (cert !== undefined && key !== undefined) checkClientKey(key, new X509Certificate(cert));
+    // Without the last option, OpenSSL trusts an issuing CA only together with its root.
+    return createSecureContext({ ca, cert, key, allowPartialTrustChain: ca !== undefined });
   } catch (error) {
     throw new BbqError(
       "PROFILE",
       `a certificate or key of the profile cannot be used: ${rootMessage(error)}`,
     );
   }
+}
+
+/** The certificates of a PEM text, without the keys and comments around them. */
+function certificates(text: string, field: string): string {
+  const blocks = text.match(CERTIFICATE);
+  // Node.js does not validate `ca`, and falls back to its built-in CAs if the text is empty.
+  if (blocks === null) throw new Error(`\`${field}\` contains no certificate`);
+  return blocks.map((block) => new X509Certificate(block).toString()).join("");
+}
+
+function checkClientKey(key: string, certificate: X509Certificate): void {
+  if (ENCRYPTED_KEY.test(key))
+    throw new Error("`client_key` is encrypted; decrypt it with `openssl pkey -in KEY -out NEW_KEY`");
+  // TLS would leave out a certificate with another kind of key, and the server would miss a token.
+  if (!isVerifiable(certificate.publicKey)) {
+    throw new Error(
+      "`client_key` must be ECDSA P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits; get a certificate " +
+        "for a new key from `openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out NEW_KEY`",
+    );
+  }
+  if (!certificate.checkPrivateKey(createPrivateKey(key)))
+    throw new Error("`client_key` is not the key of `client_certificate`");
+}
+
+/** Whether the server can verify the signatures of this key. */
+function isVerifiable({ asymmetricKeyType: type, asymmetricKeyDetails: details }: KeyObject): boolean {
+  if (type === "rsa") return (details?.modulusLength ?? 0) >= RSA_BITS_MIN;
+  return type === "ed25519" || ["prime256v1", "secp384r1"].includes(details?.namedCurve ?? "");
 }

@@ -263,6 +263,11 @@ export function isRefusal({ reason }: BbqError): boolean {
   return reason === "NO_LEADER" || reason === "DRAINING";
 }
 
+/** Whether BBQ itself has denied a call. A proxy's denial has the same code, but no reason. */
+export function lacksGrant({ code, reason }: BbqError): boolean {
+  return code === "PERMISSION_DENIED" && reason !== undefined;
+}
+
 /** The deadline passed before anything was sent. */
 export function deadlineBeforeSend(what: string): BbqError {
   return new BbqError("DEADLINE_EXCEEDED", `${what} before the deadline`, { unprocessed: true });

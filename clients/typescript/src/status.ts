@@ -1,7 +1,8 @@
 // Converts gRPC statuses into `BbqError`s.
 //
 // Invariant: a status is BBQ's answer only if it has an ErrorInfo of BBQ's domain. Anything else comes from
-// a proxy or from the gRPC library, and is a transport failure with an unknown outcome.
+// a proxy or from the gRPC library, and is a transport failure with an unknown outcome, except that a proxy's
+// denial is final.
 
 import { fromBinary } from "@bufbuild/protobuf";
 import { BinaryReader } from "@bufbuild/protobuf/wire";
@@ -19,9 +20,14 @@ const DETAILS_FIELD = 3;
 /** The codes that gRPC gives to a broken connection, a reset stream, and HTTP's 429 and 502 to 504. */
 const DOWN_CODES = [Code.UNAVAILABLE, Code.CANCELLED, Code.INTERNAL, Code.DEADLINE_EXCEEDED];
 
-/** The error for a call to `url` that has ended with `status`. */
-export function statusError(status: StatusObject, url: string): BbqError {
+/** The error for a call of the method `path` at `url` that has ended with `status`. */
+export function statusError(status: StatusObject, url: string, path: string): BbqError {
   const { info, retry } = readDetails(status);
+  if (info?.domain !== DOMAIN && status.code === Code.PERMISSION_DENIED) {
+    const problem = `a proxy at ${url} denied ${path}: ${status.details}`;
+    const remedy = "allow that method in the proxy's policy";
+    return new BbqError("PERMISSION_DENIED", `${problem}; ${remedy}`, { cause: status });
+  }
   if (info?.domain !== DOMAIN) {
     const message = `no answer from BBQ at ${url}: ${status.details} (${codeName(status.code)})`;
     const transport = DOWN_CODES.includes(status.code) ? "down" : "misconfigured";

@@ -219,18 +219,18 @@ test("a stream of AdminService runs until its signal aborts", TIMEOUT, async () 
 
 test("a timeout names the error of the attempt before it", TIMEOUT, async (context) => {
   const { proxy, client, queue } = await setUp(context);
-  const deny = ({ stream }: Call) => {
-    const status = { "grpc-status": Code.PERMISSION_DENIED, "grpc-message": "RBAC: access denied" };
+  const fail = ({ stream }: Call) => {
+    const status = { "grpc-status": Code.UNAVAILABLE, "grpc-message": "no healthy upstream" };
     stream.respond({ "content-type": "application/grpc", ...status }, { endStream: true });
   };
   await client.publish(queue, "x");
   const hasty = client.withDeadline(2_000);
   const { value: job } = await hasty.subscribe(queue).next();
-  // Each method is denied once, and then gets no answer.
-  const denied = new Set<string>();
+  // Each method fails once, and then gets no answer.
+  const failed = new Set<string>();
   proxy.onCall = (call) => {
-    if (!denied.has(call.method)) deny(call);
-    denied.add(call.method);
+    if (!failed.has(call.method)) fail(call);
+    failed.add(call.method);
   };
   // This call outlasts the message that shares it.
   const patient = client.withDeadline(4_000).publish(queue, "x");
@@ -241,7 +241,7 @@ test("a timeout names the error of the attempt before it", TIMEOUT, async (conte
     hasty.waitForMessage(queue, "id", { timeoutMs: 2_000 }),
     job.ack(),
   ];
-  const expected = { code: "DEADLINE_EXCEEDED", message: /; previous error: .*RBAC: access denied/ };
+  const expected = { code: "DEADLINE_EXCEEDED", message: /; previous error: .*no healthy upstream/ };
   await Promise.all(waits.map((wait) => assert.rejects(wait, expected)));
   proxy.restore();
   proxy.dropConnections();

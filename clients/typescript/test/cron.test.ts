@@ -5,7 +5,7 @@ import { test } from "node:test";
 
 import { type TaskOptions, Tasks } from "../src/index.js";
 import { scheduleName } from "../src/tasks/cron.js";
-import { createQueue, keptLog, profile, profileWithoutManage, server, TIMEOUT } from "./server.js";
+import { createQueue, keptLog, profile, profileWithoutManage, server, TIMEOUT, until } from "./server.js";
 
 const { client } = server;
 const cron = "0 0 29 2 *";
@@ -71,7 +71,11 @@ test("an undeclared schedule is only named, until a sync", TIMEOUT, async () => 
   for (const task of ["manual", "removed"]) await client.runSchedule(`${queue}.cron.${task}`);
 
   const next = { kept: { cron }, manual: {} };
-  assert.match((await deploy(queue, next)).join(), /^warn .*cron\.manual.*cron\.removed.*cron\.unused/);
+  await using tasks = declare(queue, next);
+  const { logger, lines } = keptLog();
+  await tasks.work({ logger, signal: AbortSignal.abort() });
+  await until(() => lines.length === 3);
+  assert.match(lines.join(), /^warn .*cron\.manual.*cron\.removed.*cron\.unused/);
   assert.equal((await names()).length, 5);
   await sync(queue, next);
   assert.deepEqual(await names(), ["by-hand", `${queue}.cron.kept`]);

@@ -17,7 +17,7 @@ use super::{Language, matrix, proxy, root, runner};
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Each language runs three processes. With all languages at once, a JVM on a busy machine can take longer to
 /// start than its first call's deadline.
-const CONCURRENT_LANGUAGES: usize = 2;
+pub const CONCURRENT_LANGUAGES: usize = 2;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_client_passes_every_scenario_over_every_transport() {

@@ -161,7 +161,7 @@ fn cases() -> Vec<Case> {
         ("bare-not-found", Status::not_found("no route")),
         ("bare-unimplemented", Status::unimplemented("no route")),
         ("bare-internal", Status::internal("the proxy has failed")),
-        ("other-domain", Refusal::new(Code::PermissionDenied, "DENIED").status_from("proxy.example.com")),
+        ("other-domain", Refusal::new(Code::InvalidArgument, "BAD_ROUTE").status_from("proxy.example.com")),
     ];
     for (queue, first) in repeated {
         let last = Refusal::new(Code::NotFound, "QUEUE_NOT_FOUND");

@@ -8,6 +8,7 @@
 #![allow(clippy::must_use_candidate, reason = "test code")]
 
 mod all_languages;
+mod certificates;
 pub mod collector;
 mod command_line;
 mod credentials;
@@ -15,6 +16,7 @@ mod environment;
 pub mod error_server;
 pub mod life_cycle;
 mod matrix;
+mod mesh;
 mod network;
 pub mod pair;
 mod programs;

@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from time import monotonic
 
+from ._certificates import certificates, check_client_key
 from ._text_file import read_text
 from .errors import BbqError, ProfileError, Unauthenticated
 from .profile import Profile, pem
@@ -30,14 +31,18 @@ def _tls_context(ca: bytes | None, key: bytes | None, chain: bytes | None) -> ss
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])
     context.hostname_checks_common_name = False
+    # Without this flag, OpenSSL trusts an issuing CA only together with its root.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         if ca is None:
             context.load_default_certs()
         else:
-            context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
+            context.load_verify_locations(cadata=certificates(ca, "ca").decode("ascii", "ignore"))
         if chain is not None and key is not None:
+            chain = certificates(chain, "client_certificate")
+            check_client_key(key, chain)
             with as_file(chain) as chain_path, as_file(key) as key_path:
-                # Without a password, OpenSSL would prompt for that of an encrypted key.
+                # Without a password, OpenSSL could prompt for one.
                 context.load_cert_chain(chain_path, key_path, password=lambda: "")
     except (ValueError, OSError) as error:
         raise ProfileError(f"a certificate or key of the profile cannot be used: {error}") from error

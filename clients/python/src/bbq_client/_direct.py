@@ -30,7 +30,7 @@ from ._batcher import Target, request_for
 from ._grpc import Code, Headers, Response, Status
 from ._http2 import Connection
 from ._namespaces import namespace_of
-from ._rpc import Call, call_headers
+from ._rpc import METHODS, Call, call_headers
 from ._status import refusal_error, status_error
 from ._streams import Streams
 from ._stub import PRODUCERS_MAX, Producer, QueueStub, results_of
@@ -201,7 +201,8 @@ class DirectPublisher:
                 connection.close("a call has failed")
                 self._open_after = monotonic() + PAUSE_AFTER_FAILURE
                 call = Call(self._rpc, request, started + timeout)
-                call.continue_after(status_error(answer, connection.node.address), started)
+                failure = status_error(answer, connection.node.address, METHODS[type(request)].path)
+                call.continue_after(failure, started)
                 try:
                     answer = bridge.run(self._repeat(call, connection.parent))
                 except Closed as error:

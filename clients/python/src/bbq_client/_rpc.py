@@ -11,7 +11,6 @@ import asyncio
 import math
 import random
 import secrets
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 from google.protobuf.descriptor_pb2 import MethodOptions
@@ -213,7 +212,7 @@ class Attempt:
         rpc, connection = self._rpc, self._connection
         if rpc.channel.is_closed:
             return Closed("the client was closed during the call", unprocessed=status.is_refused)
-        error = status_error(status, connection.node.address)
+        error = status_error(status, connection.node.address, self._method.path)
         if error._is_transport_failure and self._deadline - rpc.loop.time() < ATTEMPT_TIME_MIN:
             return DeadlineExceeded("no response before the deadline", unprocessed=status.is_refused)
         if error._is_transport_failure or error.reason in _OUT_OF_SERVICE:
@@ -268,8 +267,12 @@ class Call:
         if isinstance(self._request, proto.GetMessageRequest | proto.CancelMessageRequest):
             problem = f"queue {queue} has no message {self._request.id!r}"
             raise MessageNotFound(problem, reason="MESSAGE_NOT_FOUND")
-        with suppress(AlreadyExists, PermissionDenied):
+        try:
             await Call(self._rpc, proto.CreateQueueRequest(name=queue), self._deadline).run()
+        except (AlreadyExists, PermissionDenied) as error:
+            # A token without the grant leaves the queue missing. A proxy's denial has another remedy.
+            if error.reason is None:
+                raise
         return await self._repeat()
 
     async def _repeat(self) -> Any:

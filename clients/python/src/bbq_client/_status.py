@@ -1,7 +1,7 @@
 """Converts gRPC statuses into the client's errors.
 
 Invariant: a status is BBQ's answer only if it has an ErrorInfo of BBQ's domain. Anything else comes from a
-proxy or from the transport, and is a transport failure.
+proxy or from the transport, and is a transport failure, except that a proxy's denial is final.
 """
 
 from __future__ import annotations
@@ -39,10 +39,15 @@ _CLASSES: dict[int, type[BbqError]] = {
 }
 
 
-def status_error(status: Status, address: str) -> BbqError:
-    """The error for a call to `address` that has ended with `status`."""
+def status_error(status: Status, address: str, path: str) -> BbqError:
+    """The error for a call of the method `path` at `address` that has ended with `status`."""
     message = " ".join(status.message.split())
     info, retry = _read_details(status.details)
+    if info.domain != DOMAIN and status.code == Code.PERMISSION_DENIED:
+        return errors.PermissionDenied(
+            f"a proxy at {address} denied {path}: {message}; allow that method in the proxy's policy",
+            unprocessed=False,
+        )
     if info.domain != DOMAIN:
         error = transport_failure(
             f"no answer from BBQ at {address}: {message} (gRPC code {int(status.code)})"

@@ -165,7 +165,7 @@ class Unauthenticated(BbqError):
 
 
 class PermissionDenied(BbqError):
-    """The token lacks the permission for this call."""
+    """The token lacks the permission for this call. Without a `reason`, a proxy has denied the call."""
 
     code = "PERMISSION_DENIED"
     _implies_unprocessed = True

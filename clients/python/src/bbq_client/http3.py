@@ -25,8 +25,10 @@ from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.events import ConnectionTerminated, QuicEvent, StreamReset
 
 from . import _grpc
+from ._certificates import certificates
 from ._credentials import Credentials, as_file
 from ._grpc import Code, Headers, Response, Status
+from ._quic_trust import verifier
 from .errors import ConnectFailed, ProfileError
 from .profile import Profile, pem
 
@@ -62,10 +64,8 @@ async def connect(profile: Profile | None = None) -> AsyncIterator[Channel]:
         connection.transmit()
         try:
             await connection.wait_connected()
-        except ConnectionError:
-            raise ConnectFailed(
-                f"cannot reach {profile.address} over HTTP/3: {connection.why_closed}"
-            ) from None
+        except ConnectionError as error:
+            raise ConnectFailed(f"cannot reach {profile.address} over HTTP/3: {error}") from None
         yield Channel(connection, profile, credentials)
 
 
@@ -74,14 +74,13 @@ def _configuration(profile: Profile) -> QuicConfiguration:
         alpn_protocols=H3_ALPN, idle_timeout=IDLE_TIMEOUT, server_name=profile.host
     )
     if (ca := pem(profile.ca, "ca")) is not None:
-        configuration.load_verify_locations(cadata=ca)
+        configuration.certificate_verifier = verifier(certificates(ca, "ca"))
     else:
         system = ssl.get_default_verify_paths()
         configuration.load_verify_locations(cafile=system.cafile, capath=system.capath)
     chain, key = pem(profile.client_certificate, "client_certificate"), pem(profile.client_key, "client_key")
     if chain and key:
-        # aioquic splits a chain at LF alone.
-        with as_file(chain.replace(b"\r\n", b"\n")) as chain_path, as_file(key) as key_path:
+        with as_file(certificates(chain, "client_certificate")) as chain_path, as_file(key) as key_path:
             configuration.load_cert_chain(chain_path, key_path)
     return configuration
 

@@ -11,11 +11,13 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use quinn::crypto::rustls::QuicClientConfig;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 
+use super::client_key;
+use super::trust::Verifier;
 use crate::error::Origin;
 use crate::{Error, Pem, Profile};
 
@@ -52,11 +54,11 @@ impl Certificates {
 }
 
 fn load_tls_settings(profile: &Profile) -> Result<TlsSettings, Error> {
-    let roots = match &profile.ca {
-        Some(ca) => read_roots(ca)?,
-        None => system_roots()?,
+    let verifier = match &profile.ca {
+        Some(ca) => Verifier::trusting(read_certificates("ca", &ca.text("ca")?)?)?,
+        None => Verifier::with_roots(system_roots()?)?,
     };
-    let config = build_tls_config(roots, read_client_identity(profile)?)?;
+    let config = build_tls_config(verifier, read_client_identity(profile)?)?;
     let with_alpn = |protocol: &[u8]| {
         let mut config = config.clone();
         config.alpn_protocols = vec![protocol.to_vec()];
@@ -67,16 +69,17 @@ fn load_tls_settings(profile: &Profile) -> Result<TlsSettings, Error> {
     Ok(TlsSettings { http3: Arc::new(http3), http2: with_alpn(b"h2").into() })
 }
 
-fn read_roots(ca: &Pem) -> Result<rustls::RootCertStore, Error> {
-    let mut roots = rustls::RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(ca.text("ca")?.as_bytes()) {
-        let certificate = certificate.map_err(|error| pem_error("ca", &error))?;
-        roots.add(certificate).map_err(|error| pem_error("ca", &error))?;
+/// Parses the certificates of a profile's field. There must be at least one.
+fn read_certificates(field_name: &str, text: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+    // Vault's files lack a final line break, so two of them may be joined in the middle of a line.
+    let text = text.replace("----------BEGIN", "-----\n-----BEGIN");
+    let certificates = CertificateDer::pem_slice_iter(text.as_bytes())
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| Error::unusable_pem(field_name, &error))?;
+    if certificates.is_empty() {
+        return Err(Error::Profile(format!("the profile's `{field_name}` contains no certificate")));
     }
-    if roots.is_empty() {
-        return Err(Error::Profile("the profile's `ca` contains no certificate".into()));
-    }
-    Ok(roots)
+    Ok(certificates)
 }
 
 /// The operating system's root certificates. They are read once, because there are hundreds.
@@ -112,30 +115,24 @@ fn read_client_identity(profile: &Profile) -> Result<Option<(String, String)>, E
 }
 
 fn build_tls_config(
-    roots: rustls::RootCertStore,
+    verifier: Verifier,
     identity: Option<(String, String)>,
 ) -> Result<rustls::ClientConfig, Error> {
     let builder = rustls::ClientConfig::builder_with_provider(bbq_http3::crypto_provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| Error::internal(error.to_string()))?
-        .with_root_certificates(roots);
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
     Ok(match identity {
         None => builder.with_no_client_auth(),
         Some((chain, key)) => {
-            let chain = CertificateDer::pem_slice_iter(chain.as_bytes())
-                .collect::<Result<Vec<_>, _>>()
-                .map_err(|error| pem_error("client_certificate", &error))?;
-            let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-                .map_err(|error| pem_error("client_key", &error))?;
+            let chain = read_certificates("client_certificate", &chain)?;
+            let key = client_key::parse(&key)?;
             builder
                 .with_client_auth_cert(chain, key)
-                .map_err(|error| pem_error("client_certificate", &error))?
+                .map_err(|error| Error::unusable_pem("client_certificate", &error))?
         }
     })
-}
-
-fn pem_error(field_name: &str, error: &dyn std::error::Error) -> Error {
-    Error::Profile(format!("cannot use the profile's `{field_name}`: {error}"))
 }
 
 /// How long a token read from a file is cached.
@@ -265,7 +262,8 @@ impl Renewal {
 /// Whether the server sends `error` only to a client that it has authenticated.
 fn proves_acceptance(error: &Error) -> bool {
     match error {
-        Error::NotFound(_) | Error::AlreadyExists(_) | Error::PermissionDenied(_) => true,
+        Error::NotFound(_) | Error::AlreadyExists(_) => true,
+        Error::PermissionDenied(_) => error.origin() != Origin::ProxyDenial,
         _ => matches!(error.reason(), Some("TOKEN_EXPIRED" | "TOKEN_REVOKED")),
     }
 }

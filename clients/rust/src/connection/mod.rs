@@ -7,6 +7,7 @@
 //! - Calls that are running on an abandoned connection may finish.
 //! - After `close`, no connection is made and every call fails.
 
+mod client_key;
 mod credentials;
 mod dial;
 mod handshake;
@@ -14,6 +15,7 @@ mod http2;
 mod http3;
 mod nodes;
 pub(crate) mod target;
+mod trust;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
@@ -34,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
+use crate::error::Origin;
 use crate::warnings::keep_subscriber;
 use crate::{Error, Profile};
 
@@ -309,7 +312,11 @@ impl Route {
         if let Some(authorization) = self.channel.0.token.header() {
             request.headers_mut().insert(AUTHORIZATION, authorization);
         }
+        let uri = request.uri().clone();
         let response = self.connection.send(request).await;
+        if let Some(answer) = response.as_ref().ok().and_then(proxy_denial) {
+            return Err(Error::denied_by_proxy(uri.path(), &answer));
+        }
         let response = response.and_then(|response| require_grpc(response, self.connection.url()));
         let response = response.inspect_err(|_| self.move_on())?;
         if let Some(advertised) = response.headers().get(NODES_HEADER).filter(|_| self.channel.0.discovery) {
@@ -320,6 +327,16 @@ impl Route {
         }
         Ok(response)
     }
+}
+
+/// The answer with which a proxy has denied a call, if it has. Envoy sends gRPC's status, and nginx HTTP's.
+fn proxy_denial(response: &Response<Body>) -> Option<String> {
+    if response.status() == StatusCode::FORBIDDEN {
+        return Some("HTTP status 403".to_owned());
+    }
+    let status = Status::from_header_map(response.headers())?;
+    let answer = status.message().to_owned();
+    (Error::from(status).origin() == Origin::ProxyDenial).then_some(answer)
 }
 
 /// Refuses a proxy's error page, whose body tonic would try to decode as messages.

@@ -66,14 +66,14 @@ async fn a_call_that_times_out_after_finding_no_leader_says_so() {
 }
 
 /// Refuses a call as a proxy does, without BBQ's ErrorInfo.
-fn deny<Q, A>(call: fake::Call<Q, A>) {
-    call.respond(Err(tonic::Status::permission_denied("RBAC: access denied")));
+fn refuse<Q, A>(call: fake::Call<Q, A>) {
+    call.respond(Err(tonic::Status::unavailable("no healthy upstream")));
 }
 
-fn assert_names_the_denial(error: &Error) {
+fn assert_names_the_refusal(error: &Error) {
     let text = error.to_string();
     let previous = text.split_once("; previous error: ").map(|(_, previous)| previous);
-    assert!(previous.is_some_and(|previous| previous.contains("RBAC: access denied")), "{text}");
+    assert!(previous.is_some_and(|previous| previous.contains("no healthy upstream")), "{text}");
 }
 
 #[tokio::test]
@@ -84,8 +84,8 @@ async fn a_publish_that_times_out_behind_another_names_the_proxys_refusal() {
     let message = || bbq_client::Message::new("a").ordering_key("key");
     let _first = tokio::spawn(async move { client.publish("q", message()).await });
     let call = fake.publish().await;
-    let (second, ()) = tokio::join!(biased; impatient.publish("q", message()), async { deny(call) });
-    assert_names_the_denial(&second.unwrap_err());
+    let (second, ()) = tokio::join!(biased; impatient.publish("q", message()), async { refuse(call) });
+    assert_names_the_refusal(&second.unwrap_err());
 }
 
 #[tokio::test]
@@ -96,8 +96,8 @@ async fn an_ack_that_times_out_names_the_proxys_refusal() {
     let stream = fake.stream().await;
     stream.deliver([1]).await;
     let ack = within(subscription.next()).await.unwrap().unwrap().ack();
-    deny(fake.settling_heartbeat().await);
-    assert_names_the_denial(&within(ack).await.unwrap_err());
+    refuse(fake.settling_heartbeat().await);
+    assert_names_the_refusal(&within(ack).await.unwrap_err());
 }
 
 /// A long poll's deadline is the client's deadline plus its wait.

@@ -7,7 +7,7 @@
 import { createHash } from "node:crypto";
 
 import type { Client } from "../client.js";
-import { BbqError, type ErrorCode } from "../error.js";
+import { BbqError, lacksGrant } from "../error.js";
 import { ensureSchedule } from "../schedules.js";
 import type { Logger } from "../telemetry.js";
 import { encodeCall } from "./codec.js";
@@ -18,11 +18,6 @@ const NAME_BYTES_MAX = 128;
 const HASH_DIGITS = 12;
 /** The settings that a task can declare. The others are left to an operator. */
 const DECLARED_SETTINGS = ["cron", "time_zone", "queue", "message"];
-
-const REMEDIES: Partial<Record<ErrorCode, string>> = {
-  INVALID_ARGUMENT: "correct its `cron` or `timeZone`",
-  PERMISSION_DENIED: "give the token the grant `manage`, or remove `cron` and use `bbq apply`",
-};
 
 /** `QUEUE.cron.TASK`. A name that the server would refuse is made valid, and a hash keeps it unique. */
 export function scheduleName({ queue, name }: { queue: string; name: string }): string {
@@ -45,27 +40,25 @@ export async function ensureSchedules(client: Client, queue: string, tasks: Defi
       await ensureSchedule(client.admin, scheduleName(task), settings, DECLARED_SETTINGS);
     } catch (reason) {
       const error = BbqError.from(reason);
-      const remedy = REMEDIES[error.code];
-      throw error.with({}, `cannot schedule task ${name}: ${error.message}${remedy ? `; ${remedy}` : ""}`);
+      throw error.with({}, `cannot schedule task ${name}: ${error.message}${remedyFor(error)}`);
     }
   }
 }
 
-/** Names the queue's schedules that no task declares, if the token may list them. */
+function remedyFor(error: BbqError): string {
+  if (lacksGrant(error)) return "; give the token the grant `manage`, or remove `cron` and use `bbq apply`";
+  return error.code === "INVALID_ARGUMENT" ? "; correct its `cron` or `timeZone`" : "";
+}
+
+/** Names the queue's schedules that no task declares. A worker needs no right to list them, so it never fails. */
 export async function reportUndeclared(
   client: Client,
   queue: string,
   tasks: Definitions,
   logger: Logger,
 ): Promise<void> {
-  try {
-    for (const { name } of await listUndeclared(client, queue, tasks))
-      logger.warn(
-        `this worker does not declare the schedule ${name}; if no newer one does, use syncSchedules`,
-      );
-  } catch (error) {
-    if (BbqError.from(error).code !== "PERMISSION_DENIED") throw error;
-  }
+  for (const { name } of await listUndeclared(client, queue, tasks).catch(() => []))
+    logger.warn(`this worker does not declare the schedule ${name}; if no newer one does, use syncSchedules`);
 }
 
 /** Deletes the queue's schedules that no task declares. */

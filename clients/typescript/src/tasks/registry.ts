@@ -161,10 +161,7 @@ export class Tasks implements AsyncDisposable {
             const delayMs = durationMs((await this.#checkQueue(queue)).delay);
             handlers.set(queue, new Runner(this.#definitions, middleware, logger, delayMs).handle);
           }
-          for (const queue of queues) {
-            await ensureSchedules(client, queue, this.#definitions);
-            await reportUndeclared(client, queue, this.#definitions, logger);
-          }
+          for (const queue of queues) await ensureSchedules(client, queue, this.#definitions);
           break;
         } catch (error) {
           if (client === this.#closedClient) return;
@@ -181,6 +178,8 @@ export class Tasks implements AsyncDisposable {
       stopTouching();
     }
     if (isWaiting) logger.warn("the server is back");
+    // Beside the worker, because no job may wait for a mere warning.
+    for (const queue of queues) void reportUndeclared(client, queue, this.#definitions, logger);
     if (!isStopped()) await client.work(Object.fromEntries(handlers), rest);
   }
 

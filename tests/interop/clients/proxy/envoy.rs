@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bbq_harness::pages::tool;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -16,7 +17,7 @@ pub const STREAM_KEEP_ALIVE: &str = "limits.stream_keep_alive_ms=300";
 pub fn command(setup: &Setup, behaviour: Behaviour) -> Command {
     let path = setup.file("envoy.json");
     std::fs::write(&path, configuration(setup, behaviour).to_string()).unwrap();
-    let binary = envoy_binary().expect("run `make test-full`, or name an Envoy with BBQ_CLIENTS_ENVOY");
+    let binary = envoy_binary().unwrap_or_else(|| tool("envoy"));
     let mut command = Command::new(binary);
     command.arg("-c").arg(path).args(["--concurrency", "1", "--disable-hot-restart"]);
     command.args(["--log-level", "error", "--file-flush-interval-msec", "50"]);
@@ -43,14 +44,23 @@ fn configuration(setup: &Setup, behaviour: Behaviour) -> Value {
         json!({ "alpn_protocols": ["h2"], "validation_context": { "trusted_ca": file("ca.pem") } }),
     );
     // A route's timeout covers the whole response, and a subscription never ends.
-    let mut route = json!({ "match": { "prefix": "/" }, "route": { "cluster": "bbq", "timeout": "0s" } });
+    let forward = json!({ "match": { "prefix": "/" }, "route": { "cluster": "bbq", "timeout": "0s" } });
+    let answer = |prefix: &str, status: u16| {
+        let response = json!({ "status": status, "body": { "inline_string": ERROR_PAGE } });
+        json!({ "match": { "prefix": prefix }, "direct_response": response })
+    };
+    let mut routes = vec![forward];
+    let router = of_type("filters.http.router.v3.Router", json!({}));
+    let mut filters = vec![json!({ "name": "router", "typed_config": router })];
     let mut options = json!({});
     match behaviour {
         Behaviour::Forward => {}
         Behaviour::GoAwayAfter(calls) => options["max_requests_per_connection"] = json!(calls),
-        Behaviour::Answer(status) => {
-            let response = json!({ "status": status, "body": { "inline_string": ERROR_PAGE } });
-            route = json!({ "match": { "prefix": "/" }, "direct_response": response });
+        Behaviour::Answer(status) => routes.insert(0, answer("/", status)),
+        Behaviour::Unavailable(path) => routes.insert(0, answer(path, 503)),
+        Behaviour::Allow(paths) => {
+            let rbac = of_type("filters.http.rbac.v3.RBAC", rbac_rules(paths));
+            filters.insert(0, json!({ "name": "rbac", "typed_config": rbac }));
         }
     }
     let format = json!({ "text_format_source": { "inline_string": "%REQ(:PATH)%\n" } });
@@ -62,11 +72,8 @@ fn configuration(setup: &Setup, behaviour: Behaviour) -> Value {
         "stream_idle_timeout": format!("{}s", IDLE_TIMEOUT.as_secs()),
         "common_http_protocol_options": options,
         "access_log": [{ "name": "file", "typed_config": log }],
-        "route_config": { "virtual_hosts": [{ "name": "bbq", "domains": ["*"], "routes": [route] }] },
-        "http_filters": [{
-            "name": "router",
-            "typed_config": of_type("filters.http.router.v3.Router", json!({})),
-        }],
+        "route_config": { "virtual_hosts": [{ "name": "bbq", "domains": ["*"], "routes": routes }] },
+        "http_filters": filters,
     });
     let manager = of_type("filters.network.http_connection_manager.v3.HttpConnectionManager", http);
     let protocol = of_type(
@@ -92,4 +99,15 @@ fn configuration(setup: &Setup, behaviour: Behaviour) -> Value {
             },
         }],
     } })
+}
+
+/// The RBAC filter's settings for the `paths` of an AuthorizationPolicy, in which a final `*` matches any suffix.
+fn rbac_rules(paths: &[&str]) -> Value {
+    let permission = |path: &&str| match path.strip_suffix('*') {
+        Some(prefix) => json!({ "url_path": { "path": { "prefix": prefix } } }),
+        None => json!({ "url_path": { "path": { "exact": path } } }),
+    };
+    let permissions: Vec<_> = paths.iter().map(permission).collect();
+    let policy = json!({ "permissions": permissions, "principals": [{ "any": true }] });
+    json!({ "rules": { "action": "ALLOW", "policies": { "bbq": policy } } })
 }

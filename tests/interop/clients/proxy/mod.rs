@@ -33,6 +33,10 @@ pub enum Behaviour {
     /// Answers every call itself with this HTTP status. nginx sends an HTML page, and Envoy turns the status
     /// into that of gRPC.
     Answer(u16),
+    /// Envoy's RBAC filter denies all but these paths, which are written as in Istio's AuthorizationPolicy.
+    Allow(&'static [&'static str]),
+    /// Envoy answers this path with 503, and forwards the others.
+    Unavailable(&'static str),
 }
 
 /// Dropping it kills the proxy. The server behind it may restart.

@@ -22,6 +22,7 @@ fn configuration(setup: &Setup, behaviour: Behaviour) -> String {
         Behaviour::Forward => String::new(),
         Behaviour::GoAwayAfter(calls) => format!("keepalive_requests {calls};"),
         Behaviour::Answer(status) => format!("return {status} '{ERROR_PAGE}';"),
+        Behaviour::Allow(_) | Behaviour::Unavailable(_) => panic!("only Envoy has {behaviour:?}"),
     };
     format!(
         "daemon off;

@@ -373,6 +373,9 @@ class Tasks:
                     stack.enter_context(closing(pool)).start()
             handlers = {queue: runner.handle for queue, runner in runners.items()}
             worker = Worker(handlers, None, (), counts, grace, {})
+            # Beside the worker, because no job may wait for a mere warning.
+            report = _schedules.report_undeclared(client._client, list(counts), dict(self._definitions))
+            client._thread.start(report, lambda _: None)
             client._work(worker)
 
     def sync_schedules(self, *queues: str) -> None:
@@ -406,8 +409,6 @@ class Tasks:
         for definition in self._definitions.values():
             if definition.queue in queues:
                 self._await_server(_schedules.ensure, self.client, definition)
-        for queue in queues:
-            self._await_server(_schedules.report_undeclared, self.client, queue, self._definitions)
         return settings
 
     def _check_queue(self, queue: str) -> proto.QueueSettings:

@@ -14,7 +14,8 @@ from contextlib import suppress
 
 from .. import _json, proto, settings
 from ..blocking import Client
-from ..errors import InvalidArgument, NotFound, PermissionDenied
+from ..client import AsyncClient
+from ..errors import BbqError, InvalidArgument, NotFound, PermissionDenied
 from ..message import Message
 from ._definition import Definition
 
@@ -50,18 +51,24 @@ def ensure(client: Client, task: Definition) -> None:
         client.call(request)
     except InvalidArgument as error:
         raise InvalidArgument(f"task {task.name} has a bad schedule: {error}") from None
-    except PermissionDenied:
+    except PermissionDenied as error:
+        if error.reason is None:
+            raise
         raise PermissionDenied(
             f"task {task.name} has cron, so its worker needs the grant manage:{task.queue}; "
             "add that to the token, or remove cron and declare the schedule with `bbq apply`"
         ) from None
 
 
-def report_undeclared(client: Client, queue: str, tasks: Mapping[str, Definition]) -> None:
-    with suppress(PermissionDenied):
-        if names := [schedule.name for schedule in _undeclared(client, queue, tasks)]:
-            line = "%s: no task of this worker declares the schedules %s; --sync-schedules deletes them"
-            client._client._telemetry.log.warning(line, queue, ", ".join(names))
+async def report_undeclared(
+    client: AsyncClient, queues: Collection[str], tasks: Mapping[str, Definition]
+) -> None:
+    """Names the schedules that no task declares. A worker needs no right to list them, so errors are ignored."""
+    for queue in queues:
+        with suppress(BbqError):
+            if names := [each.name for each in _undeclared(await client.list_schedules(queue), tasks)]:
+                line = "%s: no task of this worker declares the schedules %s; --sync-schedules deletes them"
+                client._telemetry.log.warning(line, queue, ", ".join(names))
 
 
 def report_other_queues(client: Client, queues: Collection[str]) -> None:
@@ -73,7 +80,7 @@ def report_other_queues(client: Client, queues: Collection[str]) -> None:
 
 
 def prune(client: Client, queue: str, tasks: Mapping[str, Definition]) -> None:
-    for schedule in _undeclared(client, queue, tasks):
+    for schedule in _undeclared(client.list_schedules(queue), tasks):
         with suppress(NotFound):
             client.delete_schedule(schedule.name)
             line = "%s: deleted the schedule %s, which no task declares"
@@ -83,13 +90,9 @@ def prune(client: Client, queue: str, tasks: Mapping[str, Definition]) -> None:
                 client.cancel_message(queue, schedule.spec.message.id)
 
 
-def _undeclared(client: Client, queue: str, tasks: Mapping[str, Definition]) -> list[proto.Schedule]:
+def _undeclared(schedules: list[proto.Schedule], tasks: Mapping[str, Definition]) -> list[proto.Schedule]:
     declared = {schedule_name(task) for task in tasks.values() if task.cron is not None}
-    return [
-        schedule
-        for schedule in client.list_schedules(queue)
-        if _is_of_task(schedule) and schedule.name not in declared
-    ]
+    return [schedule for schedule in schedules if _is_of_task(schedule) and schedule.name not in declared]
 
 
 def _is_of_task(schedule: proto.Schedule) -> bool:

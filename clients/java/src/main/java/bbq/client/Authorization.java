@@ -93,7 +93,7 @@ final class Authorization implements ClientInterceptor {
 
       @Override
       public void onClose(Status status, Metadata trailers) {
-        if (AUTHENTICATED.contains(status.getCode())) {
+        if (AUTHENTICATED.contains(status.getCode()) && !ProxyDenials.isDenial(status, trailers)) {
           wasAccepted = true;
         }
         super.onClose(status, trailers);

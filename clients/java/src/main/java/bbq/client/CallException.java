@@ -25,7 +25,8 @@ import javax.net.ssl.SSLException;
  * A call failed: the server rejected it, its deadline passed, or the connection was lost.
  *
  * <p>An error is the server's only if it has a {@link #reason}. Whatever a proxy or the network
- * makes of a call is reported as {@code UNAVAILABLE}.
+ * makes of a call is reported as {@code UNAVAILABLE}, except that a proxy's denial is {@code
+ * PERMISSION_DENIED}.
  */
 public sealed class CallException extends BbqException
     permits MessageNotFoundException, PublisherStoppedException {
@@ -45,6 +46,8 @@ public sealed class CallException extends BbqException
   enum Source {
     /** The server's answer. */
     SERVER,
+    /** A proxy's policy forbids the call. */
+    PROXY_DENIAL,
     /** The caller's deadline or cancellation, or a closed client. */
     CALLER,
     /** A transport failure that can end by itself. */
@@ -105,6 +108,10 @@ public sealed class CallException extends BbqException
     }
     Optional<ErrorInfo> info =
         detail(error, ErrorInfo.class).filter(one -> one.getDomain().equals(DOMAIN));
+    if (info.isEmpty() && status.getCode() == Code.PERMISSION_DENIED) {
+      return new CallException(
+          status.getCode(), describe(status), Source.PROXY_DENIAL, null, Effect.UNKNOWN, error);
+    }
     if (info.isEmpty()) {
       // grpc-java may report a connection that breaks during a write as UNKNOWN.
       boolean isDown = DOWN_CODES.contains(status.getCode()) || hasCause(error, IOException.class);

@@ -4,19 +4,11 @@ import io.grpc.ChannelCredentials;
 import io.grpc.TlsChannelCredentials;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
-import java.io.InputStream;
-import java.nio.charset.StandardCharsets;
 import java.security.GeneralSecurityException;
-import java.security.KeyFactory;
-import java.security.PublicKey;
-import java.security.Signature;
 import java.security.cert.Certificate;
 import java.security.cert.CertificateFactory;
-import java.security.spec.PKCS8EncodedKeySpec;
 import java.util.ArrayList;
-import java.util.Base64;
 import java.util.List;
-import java.util.regex.Pattern;
 
 /**
  * The profile's certificates, whose files are read again for each new channel.
@@ -49,15 +41,18 @@ final class Certificates {
     try {
       TlsChannelCredentials.Builder tls = TlsChannelCredentials.newBuilder();
       if (profile.ca() != null) {
-        String ca = Profile.pem(profile.ca());
-        certificates("`ca`", ca);
-        tls.trustManager(stream(ca));
+        tls.trustManager(new ServerTrust(certificates("`ca`", profile.ca())));
       }
       if (profile.clientCertificate() != null) {
-        String chain = Profile.pem(profile.clientCertificate());
-        String key = Profile.pem(profile.clientKey());
-        checkKey(key, certificates("`client_certificate`", chain).get(0).getPublicKey());
-        tls.keyManager(stream(chain), stream(key));
+        List<Certificate> chain = certificates("`client_certificate`", profile.clientCertificate());
+        byte[] key =
+            ClientKey.read(Profile.pem(profile.clientKey()), chain.getFirst().getPublicKey());
+        List<byte[]> blocks = new ArrayList<>();
+        for (Certificate certificate : chain) {
+          blocks.add(certificate.getEncoded());
+        }
+        tls.keyManager(
+            Pem.encode(blocks, Pem.CERTIFICATE), Pem.encode(List.of(key), Pem.PKCS8_KEY));
       }
       return tls.build();
     } catch (IOException | GeneralSecurityException | IllegalArgumentException error) {
@@ -66,51 +61,19 @@ final class Certificates {
     }
   }
 
-  private static List<Certificate> certificates(String field, String pem)
+  /** Reads the certificates of a profile's field. There must be at least one. */
+  private static List<Certificate> certificates(String field, String value)
       throws GeneralSecurityException {
     List<Certificate> all = new ArrayList<>();
-    for (byte[] block : blocks(field, pem, "CERTIFICATE")) {
+    for (byte[] block : Pem.decode(Profile.pem(value), Pem.CERTIFICATE)) {
       all.add(
           CertificateFactory.getInstance("X.509")
               .generateCertificate(new ByteArrayInputStream(block)));
     }
-    return all;
-  }
-
-  private static void checkKey(String pem, PublicKey publicKey) throws GeneralSecurityException {
-    PKCS8EncodedKeySpec encoded =
-        new PKCS8EncodedKeySpec(blocks("`client_key`", pem, "PRIVATE KEY").get(0));
-    Signature signature =
-        Signature.getInstance(
-            switch (publicKey.getAlgorithm()) {
-              case "RSA" -> "SHA256withRSA";
-              case "EC", "ECDSA" -> "SHA256withECDSA";
-              default -> publicKey.getAlgorithm();
-            });
-    signature.initSign(KeyFactory.getInstance(publicKey.getAlgorithm()).generatePrivate(encoded));
-    byte[] signed = signature.sign();
-    signature.initVerify(publicKey);
-    if (!signature.verify(signed)) {
-      throw new ProfileException("`client_key` is not the key of `client_certificate`");
-    }
-  }
-
-  /** Decodes the PEM blocks with this label (RFC 7468). There must be at least one. */
-  private static List<byte[]> blocks(String field, String pem, String label) {
-    List<byte[]> blocks =
-        Pattern.compile("-----BEGIN " + label + "-----([^-]*)-----END")
-            .matcher(pem)
-            .results()
-            .map(block -> Base64.getMimeDecoder().decode(block.group(1)))
-            .toList();
-    if (blocks.isEmpty()) {
+    if (all.isEmpty()) {
       throw new IllegalArgumentException(
-          field + " has no complete block -----BEGIN " + label + "-----");
+          field + " has no complete block -----BEGIN CERTIFICATE-----");
     }
-    return blocks;
-  }
-
-  private static InputStream stream(String pem) {
-    return new ByteArrayInputStream(pem.getBytes(StandardCharsets.UTF_8));
+    return all;
   }
 }

@@ -57,6 +57,7 @@ final class Connection {
   private static final Duration ATTEMPT_MIN = Duration.ofMillis(20);
 
   private static final Namespaces NAMESPACES = new Namespaces();
+  private static final ProxyDenials DENIALS = new ProxyDenials();
   private static final Cleaner CLEANER = Cleaner.create();
 
   private final String url;
@@ -224,7 +225,8 @@ final class Connection {
 
   /** Returns a channel that adds the token, the namespace and the trace context to each call. */
   Channel withHeaders(ManagedChannel channel) {
-    return tracing.propagating(ClientInterceptors.intercept(channel, authorization, NAMESPACES));
+    return tracing.propagating(
+        ClientInterceptors.intercept(channel, DENIALS, authorization, NAMESPACES));
   }
 
   /** Records that a call or a stream has had a response. */

@@ -165,10 +165,9 @@ class PublishTest {
       BlockingQueue<Call> held = relay.hold(call.getKey());
       var result = CompletableFuture.runAsync(call.getValue(), Threads::run);
       next(held)
-          .fail(
-              Status.PERMISSION_DENIED.withDescription("RBAC: access denied").asRuntimeException());
+          .fail(Status.UNAVAILABLE.withDescription("no healthy upstream").asRuntimeException());
       String text = failureOf(result).getMessage();
-      assertTrue(text.contains("; previous error: no answer from BBQ: RBAC: access denied"), text);
+      assertTrue(text.contains("; previous error: no answer from BBQ: no healthy upstream"), text);
     }
   }
 
