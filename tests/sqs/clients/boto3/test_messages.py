@@ -45,7 +45,13 @@ class Send(Case):
         self.send(url, body)
         self.assertTrue(self.receive_one(url)["Body"] == body)
         self.assertIn("1048576", self.fails("InvalidParameterValue", self.send, url, body + "a"))
-        self.fails("RequestEntityTooLarge", self.send, url, "a" * (5 << 20))
+        self.fails("RequestEntityTooLarge", self.send, url, "a" * (10 << 20))
+
+    def test_the_largest_body_fits_however_it_is_escaped(self):
+        # Python's JSON spells this character with six bytes, as Go's does `<`.
+        url, body = self.queue(), "\x7f" * (1 << 20)
+        self.send(url, body)
+        self.assertTrue(self.receive_one(url)["Body"] == body)
 
     def test_attributes_count_towards_the_size_limit_of_the_queue(self):
         url, attributes = self.queue(MaximumMessageSize=1024), {"k": text("v")}

@@ -3926,7 +3926,9 @@ type Token struct {
 	// hour out of date.
 	LastUsedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=last_used_at,json=lastUsedAt,proto3" json:"last_used_at,omitempty"`
 	// Set if the token is an access key for the SQS endpoint.
-	Sqs           *SqsAccess `protobuf:"bytes,8,opt,name=sqs,proto3" json:"sqs,omitempty"`
+	Sqs *SqsAccess `protobuf:"bytes,8,opt,name=sqs,proto3" json:"sqs,omitempty"`
+	// The subject of the JWTs that the token applies to; empty for any other token.
+	JwtSubject    string `protobuf:"bytes,9,opt,name=jwt_subject,json=jwtSubject,proto3" json:"jwt_subject,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4017,6 +4019,13 @@ func (x *Token) GetSqs() *SqsAccess {
 	return nil
 }
 
+func (x *Token) GetJwtSubject() string {
+	if x != nil {
+		return x.JwtSubject
+	}
+	return ""
+}
+
 // Makes a token an access key, which signs requests to the SQS endpoint and works nowhere else.
 type SqsAccess struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4078,7 +4087,11 @@ type CreateTokenRequest struct {
 	CertificateName string `protobuf:"bytes,4,opt,name=certificate_name,json=certificateName,proto3" json:"certificate_name,omitempty"`
 	// If set, the token is an access key for the SQS endpoint. Cannot be combined with `certificate_name` or the
 	// ADMIN permission.
-	Sqs           *SqsAccess `protobuf:"bytes,5,opt,name=sqs,proto3" json:"sqs,omitempty"`
+	Sqs *SqsAccess `protobuf:"bytes,5,opt,name=sqs,proto3" json:"sqs,omitempty"`
+	// If set, the token has no secret, and applies to the JWTs of `jwt.issuer` that have this subject and no grants of
+	// their own. `*` can replace what follows a `:` or `/`. Cannot be combined with `certificate_name` or `sqs`. Needs
+	// cluster version 23.
+	JwtSubject    string `protobuf:"bytes,6,opt,name=jwt_subject,json=jwtSubject,proto3" json:"jwt_subject,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4146,6 +4159,13 @@ func (x *CreateTokenRequest) GetSqs() *SqsAccess {
 		return x.Sqs
 	}
 	return nil
+}
+
+func (x *CreateTokenRequest) GetJwtSubject() string {
+	if x != nil {
+		return x.JwtSubject
+	}
+	return ""
 }
 
 type CreateTokenResponse struct {
@@ -6538,7 +6558,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"permission\x18\x01 \x01(\x0e2\x12.bbq.v1.PermissionR\n" +
 	"permission\x12#\n" +
-	"\rqueue_pattern\x18\x02 \x01(\tR\fqueuePattern\"\xd6\x02\n" +
+	"\rqueue_pattern\x18\x02 \x01(\tR\fqueuePattern\"\xf7\x02\n" +
 	"\x05Token\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12%\n" +
@@ -6550,16 +6570,20 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x10certificate_name\x18\x06 \x01(\tR\x0fcertificateName\x12<\n" +
 	"\flast_used_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"lastUsedAt\x12#\n" +
-	"\x03sqs\x18\b \x01(\v2\x11.bbq.v1.SqsAccessR\x03sqs\")\n" +
+	"\x03sqs\x18\b \x01(\v2\x11.bbq.v1.SqsAccessR\x03sqs\x12\x1f\n" +
+	"\vjwt_subject\x18\t \x01(\tR\n" +
+	"jwtSubject\")\n" +
 	"\tSqsAccess\x12\x1c\n" +
-	"\tnamespace\x18\x01 \x01(\tR\tnamespace\"\xdc\x01\n" +
+	"\tnamespace\x18\x01 \x01(\tR\tnamespace\"\xfd\x01\n" +
 	"\x12CreateTokenRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x06grants\x18\x02 \x03(\v2\r.bbq.v1.GrantR\x06grants\x12;\n" +
 	"\ftime_to_live\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"timeToLive\x12)\n" +
 	"\x10certificate_name\x18\x04 \x01(\tR\x0fcertificateName\x12#\n" +
-	"\x03sqs\x18\x05 \x01(\v2\x11.bbq.v1.SqsAccessR\x03sqs\"v\n" +
+	"\x03sqs\x18\x05 \x01(\v2\x11.bbq.v1.SqsAccessR\x03sqs\x12\x1f\n" +
+	"\vjwt_subject\x18\x06 \x01(\tR\n" +
+	"jwtSubject\"v\n" +
 	"\x13CreateTokenResponse\x12#\n" +
 	"\x05token\x18\x01 \x01(\v2\r.bbq.v1.TokenR\x05token\x12\x16\n" +
 	"\x06secret\x18\x02 \x01(\tR\x06secret\x12\"\n" +

@@ -697,7 +697,7 @@ class Grant(_message.Message):
     def __init__(self, permission: _Optional[_Union[Permission, str]] = ..., queue_pattern: _Optional[str] = ...) -> None: ...
 
 class Token(_message.Message):
-    __slots__ = ("id", "name", "grants", "created_at", "expires_at", "certificate_name", "last_used_at", "sqs")
+    __slots__ = ("id", "name", "grants", "created_at", "expires_at", "certificate_name", "last_used_at", "sqs", "jwt_subject")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
@@ -706,6 +706,7 @@ class Token(_message.Message):
     CERTIFICATE_NAME_FIELD_NUMBER: _ClassVar[int]
     LAST_USED_AT_FIELD_NUMBER: _ClassVar[int]
     SQS_FIELD_NUMBER: _ClassVar[int]
+    JWT_SUBJECT_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
@@ -714,7 +715,8 @@ class Token(_message.Message):
     certificate_name: str
     last_used_at: _timestamp_pb2.Timestamp
     sqs: SqsAccess
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., certificate_name: _Optional[str] = ..., last_used_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., sqs: _Optional[_Union[SqsAccess, _Mapping]] = ...) -> None: ...
+    jwt_subject: str
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., certificate_name: _Optional[str] = ..., last_used_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., sqs: _Optional[_Union[SqsAccess, _Mapping]] = ..., jwt_subject: _Optional[str] = ...) -> None: ...
 
 class SqsAccess(_message.Message):
     __slots__ = ("namespace",)
@@ -723,18 +725,20 @@ class SqsAccess(_message.Message):
     def __init__(self, namespace: _Optional[str] = ...) -> None: ...
 
 class CreateTokenRequest(_message.Message):
-    __slots__ = ("name", "grants", "time_to_live", "certificate_name", "sqs")
+    __slots__ = ("name", "grants", "time_to_live", "certificate_name", "sqs", "jwt_subject")
     NAME_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
     TIME_TO_LIVE_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_NAME_FIELD_NUMBER: _ClassVar[int]
     SQS_FIELD_NUMBER: _ClassVar[int]
+    JWT_SUBJECT_FIELD_NUMBER: _ClassVar[int]
     name: str
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
     time_to_live: _duration_pb2.Duration
     certificate_name: str
     sqs: SqsAccess
-    def __init__(self, name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., time_to_live: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., certificate_name: _Optional[str] = ..., sqs: _Optional[_Union[SqsAccess, _Mapping]] = ...) -> None: ...
+    jwt_subject: str
+    def __init__(self, name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., time_to_live: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., certificate_name: _Optional[str] = ..., sqs: _Optional[_Union[SqsAccess, _Mapping]] = ..., jwt_subject: _Optional[str] = ...) -> None: ...
 
 class CreateTokenResponse(_message.Message):
     __slots__ = ("token", "secret", "access_key_id")
