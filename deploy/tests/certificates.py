@@ -10,6 +10,17 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from launcher import HOST
 
 ISSUER = "CN=authority"
+SIGNS_CERTIFICATES = x509.KeyUsage(
+    digital_signature=False,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    key_cert_sign=True,
+    crl_sign=True,
+    encipher_only=False,
+    decipher_only=False,
+)
 
 
 class Authority:
@@ -32,4 +43,16 @@ class Authority:
         builder = x509.CertificateBuilder(
             name(ISSUER), name(subject), key.public_key(), x509.random_serial_number(), now - day, now + day
         )
-        return builder.add_extension(extension, False).sign(self._key, SHA256()).public_bytes(Encoding.PEM)
+        # Python's default context verifies strictly, as RFC 5280 demands.
+        is_authority = subject == ISSUER
+        builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+        builder = builder.add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), False
+        )
+        if is_authority:
+            builder = builder.add_extension(SIGNS_CERTIFICATES, True)
+        return (
+            builder.add_extension(extension, is_authority)
+            .sign(self._key, SHA256())
+            .public_bytes(Encoding.PEM)
+        )
