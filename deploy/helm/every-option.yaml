@@ -9,7 +9,7 @@ config: |
 quotas: |
   [quotas.namespaces]
   shop = { messages = 1_000_000 }
-extraEnv: [{ name: BBQ_DRAIN_TIMEOUT_MS, value: "20000" }, { name: BBQ_LISTEN, value: "[::]:6789" }]
+extraEnv: [{ name: BBQ_DRAIN_TIMEOUT_MS, value: "20000" }, { name: BBQ_LISTEN, value: "0.0.0.0:6789" }]
 extraVolumes:
   - { name: clients, secret: { secretName: client-ca } }
   - { name: keys, configMap: { name: jwks } }
@@ -19,6 +19,7 @@ extraVolumeMounts:
 podAnnotations: { config.linkerd.io/opaque-ports: "6789" }
 existingSecret: queue-secrets
 tls: { existingSecret: queue-tls, host: queue.example.com, ca: PEM, names: [queue.example.org] }
+podTokens: { issuer: "https://oidc.example.com/id/1", audience: queues }
 mesh: true
 sqs: { enabled: true, plaintext: true, encryptedDisk: true }
 web: { expose: true }
@@ -32,6 +33,8 @@ service:
   type: LoadBalancer
   annotations: { example.com/internal: "true" }
   labels: { exposed: "true" }
+  http3: false
+  ipFamilyPolicy: PreferDualStack
   externalTrafficPolicy: Local
   loadBalancerClass: example.com/internal
   loadBalancerSourceRanges: [10.0.0.0/8]

@@ -14,8 +14,16 @@ def helm_template(*options, chart=CHART):
     return subprocess.run(command, capture_output=True, text=True)
 
 
-def render(*options, chart=CHART):
-    """Returns the first object of each kind."""
+def render_all(*options, chart=CHART):
     result = helm_template(*options, chart=chart)
     assert result.returncode == 0, result.stderr
-    return {found["kind"]: found for found in reversed(list(yaml.safe_load_all(result.stdout))) if found}
+    return [found for found in yaml.safe_load_all(result.stdout) if found]
+
+
+def first_of_each_kind(objects):
+    return {found["kind"]: found for found in reversed(objects)}
+
+
+def render(*options, chart=CHART):
+    """Returns the first object of each kind."""
+    return first_of_each_kind(render_all(*options, chart=chart))

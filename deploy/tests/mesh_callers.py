@@ -91,7 +91,8 @@ def ensure_queue(queue, max_attempts):
 def call(method, *forged):
     """Makes one call with an empty request, and with `forged` as its x-forwarded-client-cert. Prints the status."""
     metadata = _token() + [("x-forwarded-client-cert", value) for value in forged]
-    response = _channel().unary_unary(f"/bbq.v1.{method}").future(b"", 30, metadata)
+    path = method if method.startswith("/") else f"/bbq.v1.{method}"
+    response = _channel().unary_unary(path).future(b"", 30, metadata)
     if response.code() is grpc.StatusCode.OK and method.endswith("GetServer"):
         _say("OK", proto.GetServerResponse.FromString(response.result()).token_name)
     else:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import sidecar
 from certificates import Authority
-from chart import render
+from chart import first_of_each_kind, render_all
 from launcher import TIMEOUT, Process, clean_environment, eventually
 from network import HTTP
 
@@ -30,7 +30,20 @@ def _run(*command, script=None):
 def _create_bridge():
     assert os.environ.get("IS_ISOLATED"), "run this with deploy/tests/machines/mesh"
     if subprocess.run(["ip", "link", "show", "pods"], capture_output=True).returncode != 0:
-        _run("ip", "-batch", "-", script="link add pods up type bridge\naddress add 10.0.0.1/16 dev pods\n")
+        addresses = _add_addresses([sidecar.IPV4, sidecar.IPV6], 1, "pods")
+        _run("ip", "-batch", "-", script=f"link add pods up type bridge\n{addresses}")
+
+
+def _add_addresses(families, number, device):
+    """Commands for `ip -batch`. Without `nodad`, an IPv6 address is not usable at once."""
+    return "".join(
+        f"address add {family.pods[number]}/{family.pods.prefixlen} dev {device} {'nodad' if family is sidecar.IPV6 else ''}\n"
+        for family in families
+    )
+
+
+def url_host(address):
+    return f"[{address}]" if ":" in address else address
 
 
 class Pod:
@@ -38,13 +51,16 @@ class Pod:
 
     def __init__(self, site, name, account, annotations=None):
         number = next(_POD_NUMBERS)
-        self.name, self.address = name, f"10.0.{number // 250}.{number % 250 + 2}"
+        self.addresses = [str(family.pods[number]) for family in site.families]
+        self.name, self.address = name, self.addresses[0]
         self.has_sidecar = account is not None
         self._site, self._namespace, self._processes = site, f"pod{number}", []
         link = self._namespace
         host = f"netns add {link}\nlink add {link} up master pods type veth peer eth0 netns {link}\n"
         _run("ip", "-batch", "-", script=host)
-        own = f"link set lo up\nlink set eth0 up\naddress add {self.address}/16 dev eth0\nroute add {sidecar.SERVICE_ADDRESS} dev eth0\n"
+        own = f"link set lo up\nlink set eth0 up\n{_add_addresses(site.families, number, 'eth0')}route add {site.family.service} dev eth0\n"
+        if site.family is sidecar.IPV6:
+            own += f"address add {site.family.source} dev lo\n"
         _run("ip", "-n", link, "-batch", "-", script=own)
         site.pods.append(self)
         if self.has_sidecar:
@@ -54,11 +70,11 @@ class Pod:
         site = self._site
         identity = f"spiffe://cluster.local/ns/default/sa/{account}"
         # A policy selects only the nodes.
-        objects = site.objects if account == "bbq" else site.objects | {"AuthorizationPolicy": None}
+        objects = [*site.rendered, *(site.policies if account == "bbq" else [])]
         config = sidecar.configuration(
-            objects, site.authority, identity, site.endpoints_directory, site.is_strict
+            objects, site.authority, identity, site.endpoints_directory, site.is_strict, site.family
         )
-        self.apply_rules(sidecar.interception(annotations))
+        self.apply_rules(sidecar.interception(annotations, site.family))
         command = ["setpriv", f"--regid={sidecar.GROUP}", "--clear-groups", "envoy", "--disable-hot-restart"]
         envoy = self.start("envoy", [*command, "--concurrency", "1", "--config-yaml", json.dumps(config)])
         envoy.wait_for_output("starting main dispatch loop")
@@ -107,6 +123,7 @@ class Node:
         self._volume.mkdir()
         self._template = site.objects["StatefulSet"]["spec"]["template"]
         (container,) = self._template["spec"]["containers"]
+        self._command = container["command"]
         self.variables = {
             variable["name"]: variable["value"]
             .replace("$(NODE)", name)
@@ -123,11 +140,15 @@ class Node:
         self._site.update_names()
 
     def start(self):
-        self.process = self.pod.start("bbq", ["bbq", "serve"], self.variables, self._volume)
+        variables = self.variables | {"POD_IP": self.pod.address}
+        self.process = self.pod.start("bbq", self._command, variables, self._volume)
 
     def scrape(self, path):
         """Calls port 6790 from outside the mesh, as the kubelet and Prometheus do. None unless that succeeds."""
-        with suppress(OSError), HTTP.open(f"http://{self.pod.address}:6790{path}", timeout=1) as response:
+        with (
+            suppress(OSError),
+            HTTP.open(f"http://{url_host(self.pod.address)}:6790{path}", timeout=1) as response,
+        ):
             return response.read().decode()
 
     def is_ready(self):
@@ -144,12 +165,27 @@ class Node:
 
 
 class Site:
-    """`values` are those of the chart. `objects` adds objects by their kind, or removes them with None."""
+    """`values` are those of the chart, and `policies` are AuthorizationPolicies.
 
-    def __init__(self, directory, cleanup, values, *, has_sidecars=True, is_strict=True, objects=None):
+    Each pod has an address of all `families`. As in Istio by default, the Services and sidecars have only the first.
+    """
+
+    def __init__(
+        self,
+        directory,
+        cleanup,
+        values,
+        *,
+        has_sidecars=True,
+        is_strict=True,
+        policies=(),
+        families=(sidecar.IPV4,),
+    ):
         _create_bridge()
         self.directory, self.has_sidecars, self.is_strict = directory, has_sidecars, is_strict
-        self.objects = render("--set", f"nodes=3,{values}") | (objects or {})
+        self.families, self.family = families, families[0]
+        self.rendered, self.policies = render_all("--set", f"nodes=3,{values}"), policies
+        self.objects = first_of_each_kind(self.rendered)
         self.authority, self.pods, self._ready = Authority(directory), [], []
         self.endpoints_directory = directory / "endpoints"
         self.endpoints_directory.mkdir()
@@ -185,12 +221,12 @@ class Site:
 
     def update_names(self):
         names = [
-            f"{node.pod.address} {node.name}.bbq-nodes.default.svc.cluster.local"
+            f"{node.pod.address} {node.name}.bbq-nodes.{sidecar.DOMAIN} {node.name}.bbq-nodes bbq-nodes"
             for node in self.nodes
             if node.pod
         ]
         Path("/etc/hosts").write_text(
-            "\n".join(["127.0.0.1 localhost", f"{sidecar.SERVICE_ADDRESS} bbq", *names, ""])
+            "\n".join(["127.0.0.1 localhost", f"{self.family.service} bbq", *names, ""])
         )
 
     def add_pod(self, name, *, is_meshed=True):
@@ -211,9 +247,9 @@ class Site:
         for pod in self.pods:
             if addresses and not pod.has_sidecar:
                 pod.apply_rules(f"""flush ruleset
-                    table ip proxy {{ chain service {{
+                    table {self.family.nft} proxy {{ chain service {{
                         type nat hook output priority -100
-                        ip daddr {sidecar.SERVICE_ADDRESS} dnat to numgen random mod {len(addresses)} map {{ {targets} }}
+                        {self.family.nft} daddr {self.family.service} dnat to numgen random mod {len(addresses)} map {{ {targets} }}
                     }}; }}""")
 
     def wait_until_whole(self):

@@ -38,7 +38,7 @@ def test_the_usual_values_reach_the_pod():
         and values["extraVolumeMounts"][0] in container["volumeMounts"]
     )
     assert [variable["value"] for variable in container["env"] if variable["name"] == "BBQ_LISTEN"] == [
-        "[::]:6789"
+        "0.0.0.0:6789"
     ]
     assert "Secret" not in objects
 
@@ -65,6 +65,32 @@ def test_the_service_and_the_network_policy_have_the_ports_that_are_on():
         objects = render(*options)
         assert names(objects["Service"]["spec"]["ports"]) == expected
         assert names(objects["NetworkPolicy"]["spec"]["ingress"][0]["ports"]) == expected | of_the_mesh
+
+
+@pytest.mark.parametrize(
+    ("values", "protocols"),
+    [
+        ("service.type=LoadBalancer", {"TCP"}),
+        ("service.type=LoadBalancer,service.http3=true", {"TCP", "UDP"}),
+        ("service.type=NodePort", {"TCP", "UDP"}),
+        ("service.http3=false", {"TCP"}),
+    ],
+)
+def test_a_load_balancer_has_udp_only_on_request(values, protocols):
+    objects = render("--set", values)
+    assert {port["protocol"] for port in objects["Service"]["spec"]["ports"]} == protocols
+    # Clients with discovery call the pods directly.
+    assert {"protocol": "UDP", "port": 6789} in objects["NetworkPolicy"]["spec"]["ingress"][0]["ports"]
+
+
+def test_the_nodes_get_a_token_for_kubernetes_only_with_pod_tokens():
+    def projected(*options):
+        pod = render(*options)["StatefulSet"]["spec"]["template"]["spec"]
+        assert pod["automountServiceAccountToken"] is False
+        return [volume["name"] for volume in pod["volumes"] if "projected" in volume]
+
+    assert projected() == []
+    assert projected("--set", "podTokens.issuer=https://a,config=jwt.leeway_ms = 1") == ["kubernetes"]
 
 
 def test_in_a_mesh_the_metrics_bypass_the_sidecar_beside_the_ports_of_the_user():
@@ -123,6 +149,10 @@ def test_it_is_a_subchart_with_an_alias_and_a_condition(tmp_path):
         ("serviceMonitor.enabled=true", "networkPolicy.metrics"),
         ("replicas=3", "replicas"),
         ("plaintext=true", "mesh=true"),
+        ("mesh=true,service.http3=true", "mesh=false"),
+        ("podTokens.issuer=https://a,config=jwt.issuer = 'https://b'", "one issuer"),
+        ("podTokens.issuer=https://a,config=[jwt]\nissuer = 'https://b'", "one issuer"),
+        ("podTokens.issuer=https://a,extraEnv[0].name=BBQ_JWT__ISSUER", "one issuer"),
         ("mesh=true,plaintext=true,service.type=LoadBalancer", "ClusterIP"),
         ("mesh=true,istio.identity=true", "needs plaintext=true"),
         ("mesh=true,plaintext=true,istio.enabled=false,istio.identity=true", "istio.enabled=true"),

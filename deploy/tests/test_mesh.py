@@ -18,7 +18,8 @@ import pytest
 import yaml
 from launcher import eventually
 from pages import ROOT, blocks
-from pods import Site
+from pods import Site, url_host
+from sidecar import IPV4, IPV6
 
 FULL = os.environ.get("BBQ_ACCEPTANCE") == "1"
 ROLLING_RESTARTS, KILLS = (10, 5) if FULL else (1, 3)
@@ -98,7 +99,7 @@ class Application:
         for queue in ("generated", "client", "generated-jobs", "client-jobs"):
             site.nodes[0].bbq("queue", "create", f"mails-{queue}")
         site.set_endpoints([site.leader()])
-        pod = site.add_pod("mailer")
+        self._pod = pod = site.add_pod("mailer")
         self.publishers = {
             kind: pod.start(f"{kind}-publisher", [*CALLERS, f"{kind}_publisher", f"mails-{kind}"], variables)
             for kind in ("generated", "client")
@@ -112,12 +113,19 @@ class Application:
         self.wait_for_jobs(site.nodes[0])
         site.set_endpoints(site.nodes)
 
+    def add_publisher(self, host):
+        """A generated publisher that calls port 6788 of `host`."""
+        self._site.nodes[0].bbq("queue", "create", f"mails-{host}")
+        variables = plaintext_variables() | {"BBQ_URL": f"http://{host}:6788"}
+        command = [*CALLERS, "generated_publisher", f"mails-{host}"]
+        self.publishers[host] = self._pod.start(f"{host}-publisher", command, variables)
+
     def lines(self, kind, outcome):
         lines = (line.split(maxsplit=2) for line in self.publishers[kind].output().splitlines())
         return [words[1:] for words in lines if words[:1] == [outcome]]
 
     def wait_for_publishes(self):
-        """Waits until both publishers have had further publishes confirmed."""
+        """Waits until all publishers have had further publishes confirmed."""
         for kind in self.publishers:
             goal = len(self.lines(kind, "confirmed")) + 10
             eventually(f"the {kind} publisher", lambda: len(self.lines(kind, "confirmed")) >= goal)
@@ -219,6 +227,16 @@ def test_sidecars_do_not_hide_a_lost_machine(mode, recoveries_without_sidecars, 
         assert seconds <= recoveries_without_sidecars[fault] + SLACK_SECONDS, fault
 
 
+def kill_the_leader(site, application):
+    """The sidecar outlives a crashed container, and the pod stays in the Service."""
+    leader = site.leader()
+    leader.process.stop()
+    site.leader(site.others(leader))
+    leader.start()
+    site.wait_until_whole()
+    application.wait_for_publishes()
+
+
 @pytest.mark.parametrize("mode", MODES)
 def test_rolling_restarts_fail_no_publish_and_kills_double_none(mode, tmp_path, cleanup):
     site = Site(tmp_path, cleanup, MODES[mode])
@@ -229,15 +247,27 @@ def test_rolling_restarts_fail_no_publish_and_kills_double_none(mode, tmp_path, 
             application.wait_for_publishes()
     assert application.lines("generated", "failed") == []
     for _ in range(KILLS):
-        # The sidecar outlives a crashed container, and the pod stays in the Service.
-        leader = site.leader()
-        leader.process.stop()
-        site.leader(site.others(leader))
-        leader.start()
-        site.wait_until_whole()
-        application.wait_for_publishes()
+        kill_the_leader(site, application)
     application.check_messages()
     assert application.lines("client", "failed") == []
+
+
+@pytest.mark.parametrize("host", ["bbq-nodes", "bbq-0.bbq-nodes"])
+def test_kills_double_no_publish_through_the_headless_service(host, tmp_path, cleanup):
+    site = Site(tmp_path, cleanup, MODES["plaintext"])
+    application = Application(site, "plaintext")
+    application.add_publisher(host)
+    for _ in range(KILLS):
+        # Both names lead to the first node. As a follower, it answers UNAVAILABLE for the calls that it had forwarded.
+        first = site.nodes[0]
+        if first.is_leader():
+            members = map(json.loads, first.bbq("--json", "cluster", "status").splitlines())
+            other = next(member["node"] for member in members if first.name not in member["address"])
+            first.bbq("cluster", "transfer-leader", str(other))
+        application.wait_for_publishes()
+        kill_the_leader(site, application)
+    application.check_messages()
+    assert application.lines(host, "failed"), "no kill has interrupted a publish"
 
 
 def test_the_callers_leave_a_frozen_node_whose_sidecar_still_answers(tmp_path, cleanup):
@@ -304,12 +334,58 @@ def test_without_istio_identity_a_caller_needs_its_token(tmp_path, cleanup):
     assert call(mailer, variables | {"BBQ_TOKEN": site.app_token}, "AdminService/GetServer") == "OK app"
 
 
-def test_the_policy_of_the_guide_applies_by_method(tmp_path, cleanup):
-    (policy,) = blocks(GUIDE, section="A policy by method")
-    site = Site(
-        tmp_path, cleanup, MODES["plaintext"], objects={"AuthorizationPolicy": yaml.safe_load(policy)}
-    )
+@pytest.mark.parametrize("families", [[IPV6], [IPV4, IPV6]], ids=["ipv6", "dual-stack"])
+def test_with_ipv6_the_sidecar_names_the_caller_and_no_address_bypasses_it(families, tmp_path, cleanup):
+    site = Site(tmp_path, cleanup, MODES["plaintext"], families=families)
     authorize_mailer(site)
+    mailer, outsider = site.add_pod("mailer"), site.add_pod("out", is_meshed=False)
+    assert call(mailer, plaintext_variables(), "AdminService/GetServer") == "OK mailer"
+    assert call(mailer, tls_variables(site), "AdminService/GetServer") == "OK app"
+    for address in site.nodes[0].pod.addresses:
+        variables = {"BBQ_URL": f"http://{url_host(address)}:6788", "BBQ_TOKEN": site.app_token}
+        assert call(outsider, variables, "AdminService/GetServer").startswith("UNAVAILABLE"), address
+
+
+@pytest.fixture
+def site_with_policy(tmp_path, cleanup):
+    (policy,) = blocks(GUIDE, section="A policy by method")
+    site = Site(tmp_path, cleanup, MODES["plaintext"], policies=[yaml.safe_load(policy)])
+    authorize_mailer(site)
+    return site
+
+
+def test_the_policy_of_the_guide_admits_grpcurl(site_with_policy):
+    site = site_with_policy
+    site.nodes[0].bbq("queue", "create", "mails")
+    mailer = site.add_pod("mailer")
+
+    def grpcurl(*arguments):
+        result = mailer.run(["grpcurl", "-plaintext", *arguments], {})
+        return result.stdout + result.stderr
+
+    assert "bbq.v1.QueueService" in grpcurl("bbq:6788", "list")
+    request = json.dumps({"queue": "mails", "messages": [{"body": "aGVsbG8="}]})
+    assert "sequence" in grpcurl("-d", request, "bbq:6788", "bbq.v1.QueueService/Publish")
+    assert "RBAC" in grpcurl("-d", '{"name": "mails"}', "bbq:6788", "bbq.v1.AdminService/PurgeQueue")
+    # Older tools know only this version of reflection. The server refuses the empty request, so the call has reached it.
+    older = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
+    assert call(mailer, plaintext_variables(), older).startswith("INVALID_ARGUMENT")
+
+
+def test_the_policy_of_the_guide_admits_a_worker_for_tasks(site_with_policy):
+    site = site_with_policy
+    tasks = "docs/guides/tasks.md"
+    module = blocks(tasks, language="python")[0]
+    (site.directory / "mails.py").write_text(module.replace('"shop"', '"mails"'))
+    site.nodes[0].bbq("queue", "create", "mails")
+    site.nodes[0].bbq("publish", "mails", "--kind", "welcome", '{"args": [7]}')
+    command = blocks(tasks, language="sh")[0].split()
+    worker = site.add_pod("mailer").start("worker", command, plaintext_variables())
+    worker.wait_for_output("outcome=succeeded")
+
+
+def test_the_policy_of_the_guide_applies_by_method(site_with_policy):
+    site = site_with_policy
     mailer, other, variables = site.add_pod("mailer"), site.add_pod("other"), plaintext_variables()
     # The second deploy changes a setting.
     deploys = [[*CALLERS, "ensure_queue", "mails", attempts] for attempts in (3, 5)]

@@ -30,6 +30,13 @@ tls:
   # Further names for the certificate that the nodes issue. A name that was added once stays in it.
   names: []
 
+# Lets pods in with the tokens of their service accounts, so that they need no secret; see README.md.
+podTokens:
+  # The `issuer` in `kubectl get --raw /.well-known/openid-configuration`. Off, if empty.
+  issuer: ""
+  # The audience of the pods' projected tokens. Give releases that must not accept each other's tokens different ones.
+  audience: bbq
+
 # For a service mesh: no UDP and no discovery of nodes, so that all calls pass through the sidecars.
 mesh: false
 
@@ -39,7 +46,7 @@ plaintext: false
 
 # These values apply only with `plaintext`.
 istio:
-  # Installs a VirtualService, a DestinationRule and an EnvoyFilter. Without them, Istio's retries store some publishes
+  # Installs VirtualServices, DestinationRules and an EnvoyFilter. Without them, Istio's retries store some publishes
   # twice, and calls hang on a lost machine. Set it to false in another mesh.
   enabled: true
   # The EnvoyFilter applies to the pods in this namespace, or to all pods if it is Istio's root namespace.
@@ -108,6 +115,11 @@ service:
   type: ClusterIP
   annotations: {}
   labels: {}
+  # Whether the Service has the UDP port for HTTP/3. If it is not set, every type but LoadBalancer has that port,
+  # because some load balancers refuse a Service with both TCP and UDP.
+  http3: null
+  # PreferDualStack gives the Service an address of each family. It has one of the cluster's first family, if empty.
+  ipFamilyPolicy: ""
   # For the types NodePort and LoadBalancer. Add the name that outside clients use to `tls.names`.
   externalTrafficPolicy: ""
   loadBalancerClass: ""
@@ -118,7 +130,7 @@ serviceAccount:
   # The release's name if `create` is true, and `default` otherwise.
   name: ""
   annotations: {}
-  # BBQ never calls the API of Kubernetes, but a sidecar may.
+  # For a sidecar that calls the API of Kubernetes. `podTokens` works without it.
   automount: false
 
 # On OpenShift, set the three ids to null. Don't change `runAsUser` later: the files on the volumes keep their owner.

@@ -88,6 +88,22 @@ https://{{ .Values.tls.host | default (printf "%s.%s.svc" (include "bbq.name" .)
 {{ toJson $ports }}
 {{- end }}
 
+{{/* Those of the ports that the Service has. AWS's built-in controller refuses a LoadBalancer with TCP and UDP. */}}
+{{- define "bbq.servicePorts" -}}
+{{- $service := .Values.service -}}
+{{- if and $service.http3 .Values.mesh -}}
+{{- fail "service.http3 needs mesh=false; a sidecar intercepts only TCP, so the nodes serve no HTTP/3 in a mesh" -}}
+{{- end -}}
+{{- $hasUdp := kindIs "bool" $service.http3 | ternary $service.http3 (ne $service.type "LoadBalancer") -}}
+{{- $ports := list -}}
+{{- range include "bbq.ports" . | fromJsonArray -}}
+{{- if or $hasUdp (eq .protocol "TCP") -}}
+{{- $ports = append $ports . -}}
+{{- end -}}
+{{- end -}}
+{{ toJson $ports }}
+{{- end }}
+
 {{/* The pods' annotations, as a YAML map. In a mesh, port 6790 bypasses the sidecar, which would refuse Prometheus. */}}
 {{- define "bbq.podAnnotations" -}}
 {{- $annotations := deepCopy (.Values.podAnnotations | default dict) -}}
@@ -108,13 +124,14 @@ https://{{ .Values.tls.host | default (printf "%s.%s.svc" (include "bbq.name" .)
 {{- $service := printf "%s.%s" $name .Release.Namespace -}}
 {{- $names := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) -}}
 BBQ_CONFIG: /etc/bbq/config/bbq.toml
-BBQ_LISTEN: 0.0.0.0:6789
-BBQ_OPERATIONS_LISTEN: 0.0.0.0:6790
-BBQ_WEB__LISTEN: {{ ternary "0.0.0.0" "127.0.0.1" .Values.web.expose }}:6791
+# `[::]` takes both IPv4 and IPv6.
+BBQ_LISTEN: "[::]:6789"
+BBQ_OPERATIONS_LISTEN: "[::]:6790"
+BBQ_WEB__LISTEN: "{{ ternary "[::]" "127.0.0.1" .Values.web.expose }}:6791"
 BBQ_ADVERTISE: $(NODE).{{ $domain }}:6789
 BBQ_MESH: "{{ .Values.mesh }}"
 {{- if .Values.plaintext }}
-BBQ_PLAINTEXT__LISTEN: 0.0.0.0:6788
+BBQ_PLAINTEXT__LISTEN: "[::]:6788"
 {{- end }}
 {{- if (.Values.istio).identity }}
 {{- if not (and .Values.plaintext .Values.istio.enabled) }}
@@ -127,6 +144,17 @@ BBQ_TLS__NAMES: {{ concat $names (compact (list .Values.tls.host)) .Values.tls.n
 BBQ_TLS__CA_FILE: /etc/bbq/secret/ca-with-key.pem
 BBQ_AUTH__ADMIN_TOKEN_FILE: /etc/bbq/secret/admin.token
 BBQ_AUTH__APP_TOKEN_FILE: /etc/bbq/secret/app.token
+{{- with (.Values.podTokens).issuer }}
+{{- if or (regexMatch `(?m)(^|[{,.])\s*issuer\s*=` $.Values.config) (contains "BBQ_JWT__ISSUER" (toJson $.Values.extraEnv)) }}
+{{- fail "podTokens.issuer would replace jwt.issuer, because a server has only one issuer; remove one of the two" }}
+{{- end }}
+BBQ_JWT__ISSUER: {{ quote . }}
+BBQ_JWT__AUDIENCE: {{ $.Values.podTokens.audience | default "bbq" | quote }}
+# Not by discovery: pods often can't reach the issuer's URL, or the `jwks_uri` that the API server names.
+BBQ_JWT__KEYS: https://kubernetes.default.svc/openid/v1/jwks
+BBQ_JWT__CA: /etc/bbq/kubernetes/ca.crt
+BBQ_JWT__KEYS_TOKEN_FILE: /etc/bbq/kubernetes/token
+{{- end }}
 # A single node has the secret too. Kubernetes restarts it only when the two new pods are ready, so it must admit them.
 BBQ_CLUSTER__SECRET_FILE: /etc/bbq/secret/cluster.secret
 {{- if eq (include "bbq.nodes" .) "3" }}
@@ -134,7 +162,7 @@ BBQ_CLUSTER__PEERS: '["{{ $name }}-0.{{ $domain }}:6789", "{{ $name }}-1.{{ $dom
 BBQ_CLUSTER__BOOTSTRAP: "{{ .Values.bootstrap }}"
 {{- end }}
 {{- if .Values.sqs.enabled }}
-BBQ_SQS__LISTEN: 0.0.0.0:9324
+BBQ_SQS__LISTEN: "[::]:9324"
 {{- if .Values.sqs.plaintext }}
 BBQ_SQS__PLAINTEXT: "true"
 {{- end }}

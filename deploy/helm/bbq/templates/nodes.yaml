@@ -1,6 +1,9 @@
 {{- $name := include "bbq.name" . }}
 {{- $nodes := include "bbq.nodes" . | int }}
 {{- $selector := include "bbq.selector" . | fromYaml }}
+{{- $env := include "bbq.env" . | fromYaml }}
+{{- /* Kubernetes refuses a name that comes twice. */}}
+{{- range .Values.extraEnv }}{{ $_ := unset $env .name }}{{ end }}
 apiVersion: apps/v1
 kind: StatefulSet
 {{ include "bbq.metadata" (dict "root" .) }}
@@ -44,14 +47,26 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           {{- if .Values.maintenance }}
           command: [sleep, infinity]
-          {{- else if eq $nodes 1 }}
-          # After `kubectl scale`, each further pod would be a separate server behind the same Service.
+          {{- else }}
           command:
             - sh
             - -c
-            - test "$NODE" = {{ $name }}-0 && exec bbq serve; echo "scale back to 1, and then upgrade with nodes=3" >&2; exit 1
-          {{- else }}
-          command: [bbq, serve]
+            - |
+              {{- if eq $nodes 1 }}
+              # After `kubectl scale`, each further pod would be a separate server behind the same Service.
+              test "$NODE" = {{ $name }}-0 || { echo "scale back to 1, and then upgrade with nodes=3" >&2; exit 1; }
+              {{- end }}
+              {{- if .Values.mesh }}
+              # By default, Istio intercepts no IPv6 in a pod that has IPv4, so callers could get past the sidecar.
+              case $POD_IP in *.*)
+                {{- range $variable, $value := $env }}
+                {{- if hasPrefix "[::]:" $value }}
+                export {{ $variable }}={{ replace "[::]" "0.0.0.0" $value }}
+                {{- end }}
+                {{- end }}
+              esac
+              {{- end }}
+              exec bbq serve
           {{- end }}
           workingDir: /data
           env: &env
@@ -59,9 +74,12 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            {{- $env := include "bbq.env" . | fromYaml }}
-            {{- /* Kubernetes refuses a name that comes twice. */}}
-            {{- range .Values.extraEnv }}{{ $_ := unset $env .name }}{{ end }}
+            {{- if .Values.mesh }}
+            - name: POD_IP
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIP
+            {{- end }}
             {{- range $variable, $value := $env }}
             - name: {{ $variable }}
               value: {{ quote $value }}
@@ -122,6 +140,11 @@ spec:
               mountPath: /etc/bbq/tls
               readOnly: true
             {{- end }}
+            {{- if (.Values.podTokens).issuer }}
+            - name: kubernetes
+              mountPath: /etc/bbq/kubernetes
+              readOnly: true
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -163,6 +186,15 @@ spec:
           secret:
             secretName: {{ . }}
             defaultMode: 0440
+        {{- end }}
+        {{- if (.Values.podTokens).issuer }}
+        # For fetching the cluster's public keys, which Kubernetes allows every service account.
+        - name: kubernetes
+          projected:
+            defaultMode: 0440
+            sources:
+              - serviceAccountToken: { path: token }
+              - configMap: { name: kube-root-ca.crt }
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}

@@ -1,10 +1,11 @@
 {{- $service := .Values.service }}
+{{- $ports := include "bbq.servicePorts" . }}
 {{- /* A client-side patch tells ports apart by their numbers alone, so removing UDP would remove TCP too. */}}
 {{- with lookup "v1" "Service" .Release.Namespace (include "bbq.name" .) }}
 {{- $hasUdp := contains "UDP" (toJson .spec.ports) }}
 {{- $isServerSide := contains `"operation":"Apply"` (toJson .metadata.managedFields) }}
-{{- if and (eq $hasUdp $.Values.mesh) (not $isServerSide) }}
-{{- fail (printf "without server-side apply, changing `mesh` would break the Service's ports; delete the Service %s, and upgrade again" .metadata.name) }}
+{{- if and (ne $hasUdp (contains "UDP" $ports)) (not $isServerSide) }}
+{{- fail (printf "without server-side apply, adding or removing UDP would break the Service's ports; upgrade with --server-side=true, or delete the Service %s first. `mesh`, `service.type` and `service.http3` decide whether it has UDP" .metadata.name) }}
 {{- end }}
 {{- end }}
 apiVersion: v1
@@ -12,7 +13,7 @@ kind: Service
 {{ include "bbq.metadata" (dict "root" . "labels" $service.labels "annotations" $service.annotations) }}
 spec:
   type: {{ $service.type }}
-  {{- range $key := list "externalTrafficPolicy" "loadBalancerClass" "loadBalancerSourceRanges" }}
+  {{- range $key := list "ipFamilyPolicy" "externalTrafficPolicy" "loadBalancerClass" "loadBalancerSourceRanges" }}
   {{- with get $service $key }}
   {{ $key }}: {{ toJson . }}
   {{- end }}
@@ -20,7 +21,7 @@ spec:
   selector:
     {{- include "bbq.selector" . | nindent 4 }}
   ports:
-    {{- include "bbq.ports" . | fromJsonArray | toYaml | nindent 4 }}
+    {{- fromJsonArray $ports | toYaml | nindent 4 }}
 ---
 # Gives each node an address of its own.
 apiVersion: v1
