@@ -179,11 +179,11 @@ test-network: $(DEBUG_BINARY) ## Every client on a bad network, with the time go
 	BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
 		$(TEST) $(PACKAGES) --test interop -- --nocapture clients::network::
 
-test-deploy: $(RELEASE_BINARY) $(ENVOY) $(HELM) $(VALIDATE) $(PROMTOOL) ## Run deploy/ on real Kubernetes, Consul, Envoy, Docker and systemd; ONLY=kubernetes for some; needs root, cgroup v1, micromamba and BBQ_PREVIOUS_BINARY
+test-deploy: $(RELEASE_BINARY) $(ENVOY) $(GRPCURL) $(HELM) $(VALIDATE) $(PROMTOOL) ## Run deploy/ on real Kubernetes, Consul, Envoy, Docker and systemd; ONLY=kubernetes for some; needs root, cgroup v1, micromamba and BBQ_PREVIOUS_BINARY
 	$(STEP) 'Python client' $(PREPARE) clients/python/conformance/prepare
 	@# The systemd check builds the packages without a network, and they hold the crates' licences.
 	$(STEP) 'crates' cargo fetch --locked
-	@PATH="$(CURDIR)/target/clients/python/venv/bin:$(dir $(ENVOY)):$(dir $(HELM)):$(dir $(VALIDATE)):$(dir $(PROMTOOL)):$$PATH" \
+	@PATH="$(CURDIR)/target/clients/python/venv/bin:$(dir $(ENVOY)):$(dir $(GRPCURL)):$(dir $(HELM)):$(dir $(VALIDATE)):$(dir $(PROMTOOL)):$$PATH" \
 		PYTHONPATH=$(dir $(VALIDATE)).. deploy/check $(RELEASE_BINARY) $(ONLY)
 
 test-sqs: $(DEBUG_BINARY) ## Run real SQS clients, such as Celery, Spring and OpenTofu; SQS='celery spring' for some; needs root

@@ -1,111 +1,17 @@
 """The packaged chart on a real Kubernetes, with the commands of its README. Run it with machines/kubernetes."""
 
-import base64
 import json
 import os
+import socket
 import ssl
-import time
 import urllib.error
 import urllib.request
-from pathlib import Path
 
 import pytest
-import yaml
 from application import Application
-from bbq_client import Client, Profile, proto
 from certificates import Authority
+from kube import guide
 from launcher import eventually
-from pages import STRICT_BASH, Shell, blocks
-
-CHART = Path(__file__).parent.parent / "helm/bbq"
-# In seconds. Kubernetes restarts three pods in about two minutes.
-COMMAND_TIMEOUT = 600
-
-
-def guide(heading):
-    """The first block of code in a section of the README."""
-    return blocks("deploy/helm/bbq/README.md", section=heading)[0]
-
-
-class Namespace:
-    """A namespace with the restricted Pod Security Standard, and a shell whose kubectl and helm use it."""
-
-    def __init__(self, directory, cleanup):
-        self.name, self.directory, self._cleanup = f"test-{os.urandom(3).hex()}", directory, cleanup
-        (directory / "kubeconfig").write_bytes(Path(os.environ["KUBECONFIG"]).read_bytes())
-        environment = os.environ | {
-            "KUBECONFIG": str(directory / "kubeconfig"),
-            "chart": "./chart.tgz",
-            "image": "bbq",
-        }
-        self._shell = Shell(directory, environment, interpreter=STRICT_BASH, timeout=COMMAND_TIMEOUT)
-        self.url, self.admin = f"https://bbq.{self.name}.svc:6789", None
-        self.run(f"""
-            kubectl create namespace {self.name}
-            kubectl label namespace {self.name} pod-security.kubernetes.io/enforce=restricted
-            kubectl config set-context --current --namespace {self.name}
-            helm package {CHART} && mv bbq-*.tgz chart.tgz""")
-        cleanup.callback(self.run, f"kubectl delete namespace {self.name} --wait=false")
-        # pytest shows it if the test has failed.
-        cleanup.callback(
-            self.run,
-            "kubectl get pods; kubectl logs --prefix --tail=40 -l app.kubernetes.io/name=bbq || true",
-        )
-
-    def run(self, commands, succeeds=True):
-        """Returns the standard output, or the standard error of commands that must fail."""
-        begun = time.monotonic()
-        result = self._shell.attempt(commands)
-        print(f"$ {commands.strip()}\n{result.stdout}{result.stderr}({time.monotonic() - begun:.0f} s)")
-        assert (result.returncode == 0) == succeeds
-        return result.stdout if succeeds else result.stderr
-
-    def connect(self):
-        """Connects `admin` with what the Secret gives applications, and returns its profile."""
-        data = json.loads(self.run("kubectl get secret bbq-client -o json"))["data"]
-        ca, token = (base64.b64decode(data[key]).decode() for key in ["ca.pem", "token"])
-        profile = Profile(self.url, ca=ca, token=token.strip())
-        self.admin = self._cleanup.enter_context(Client.connect(profile))
-        return profile
-
-    def stats(self, queue="jobs"):
-        return self.admin.call(proto.GetQueueRequest(name=queue)).queue.stats
-
-    def members(self):
-        """Waits until a node may fail."""
-        lines = self.run("kubectl exec bbq-0 -- bbq --json cluster status --wait").splitlines()
-        return [json.loads(line) for line in lines]
-
-    def start_worker(self):
-        """The README's pod, which prints the messages of `jobs`. It uses HTTP/3."""
-        pod = yaml.safe_load(guide("Connect an application"))
-        pod["spec"]["containers"][0]["securityContext"] = {
-            "runAsNonRoot": True,
-            "allowPrivilegeEscalation": False,
-            "capabilities": {"drop": ["ALL"]},
-            "seccompProfile": {"type": "RuntimeDefault"},
-        }
-        (self.directory / "worker.json").write_text(json.dumps(pod))
-        self.run(
-            "kubectl create -f worker.json; kubectl wait --for=condition=Ready --timeout=120s pod/worker"
-        )
-
-    def assert_worker_gets(self, body):
-        self.admin.publish("jobs", body)
-        eventually(f"the worker to print {body}", lambda: body in self.run("kubectl logs worker"))
-        assert (
-            self.run("kubectl get pod worker -o jsonpath={.status.containerStatuses[0].restartCount}") == "0"
-        )
-
-    def drain(self):
-        jobs = self.admin.receive("jobs", max_messages=10, wait=10)
-        self.admin.ack("jobs", [job.receipt for job in jobs])
-        return [job.body for job in jobs]
-
-
-@pytest.fixture
-def namespace(tmp_path, cleanup):
-    return Namespace(tmp_path, cleanup)
 
 
 def test_under_load_it_grows_is_upgraded_and_survives_a_lost_volume_and_an_eviction(namespace, cleanup):
@@ -210,6 +116,13 @@ def test_without_helms_state_it_forms_a_cluster_and_a_second_render_changes_noth
     namespace.admin.ensure_queue("jobs")
     namespace.start_worker()
     namespace.assert_worker_gets("hello")
+    # Python's default context is stricter about a CA than our clients are.
+    host, strict = (
+        f"bbq.{namespace.name}.svc",
+        ssl.create_default_context(cafile=namespace.directory / "ca.pem"),
+    )
+    with strict.wrap_socket(socket.create_connection((host, 6789)), server_hostname=host) as connection:
+        assert connection.getpeercert()
     namespace.run(guide("A token for each application"))
     mailer = f"BBQ_URL={namespace.url} BBQ_CA_FILE=ca.pem BBQ_TOKEN_FILE=token bbq"
     namespace.run(f"{mailer} queue create mails/out")
@@ -248,6 +161,9 @@ def test_changes_that_would_split_the_queue_or_lock_clients_out_are_refused(name
     assert "never joined" in namespace.run("helm upgrade bbq $chart", succeeds=False)
     namespace.run("kubectl delete pvc data-bbq-1")
     assert "delete the Service" in namespace.run("helm upgrade bbq $chart --set mesh=true", succeeds=False)
+    assert "delete the Service" in namespace.run(
+        "helm upgrade bbq $chart --set service.type=LoadBalancer", succeeds=False
+    )
     assert "another CA" in namespace.run("helm upgrade bbq $chart --set tls.ca=other", succeeds=False)
     namespace.run("kubectl delete service bbq; helm upgrade bbq $chart --set mesh=true --wait")
     assert namespace.run("kubectl get service bbq -o jsonpath={.spec.ports[*].protocol}") == "TCP"
