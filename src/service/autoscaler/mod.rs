@@ -57,9 +57,10 @@ impl Services {
     async fn authorize_trigger(&self, object: Option<ScaledObjectRef>) -> Result<Trigger, Status> {
         let metadata = object.unwrap_or_default().scaler_metadata;
         // KEDA resolves `tokenFromEnv` and passes the variable's value under the same key.
+        // A Secret that was made from a file often ends with a line break.
         let token = ["token", "tokenFromEnv"].iter().find_map(|name| metadata.get(*name));
         let authenticator = self.tokens.authenticator();
-        let credentials = authenticator.identify_bearer(token.map_or("", String::as_str));
+        let credentials = authenticator.identify_bearer(token.map_or("", |token| token.trim()));
         let credentials = credentials.map_err(|_| status::no_trigger_token())?;
         let identity = authenticator.verify(credentials, &bbq_types::Owner::Token("KEDA".into())).await;
         let identity = identity.map_err(|_| status::no_trigger_token())?;

@@ -44,6 +44,7 @@ async fn the_scaler_counts_ready_and_leased_messages() {
         [json!({})],
         "an empty queue is inactive"
     );
+    call_scaler(&server, "IsActive", &trigger("jobs", &format!("{secret}\n"))).await.unwrap();
     let spec = call_scaler(&server, "GetMetricSpec", &jobs).await.unwrap();
     assert_eq!(
         spec[0]["metricSpecs"],
