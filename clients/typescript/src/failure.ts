@@ -181,10 +181,12 @@ function oneLine(text: string): string {
 
 export function framesOf(thrown: unknown): string[] {
   const stack = orElse("", () => String((thrown as Error).stack));
-  // The message may quote another stack trace.
+  // The message may quote another stack trace, and may have been added to since the stack was written.
   const message = orElse("", () => String((thrown as Error).message));
-  const lines = (message.includes("\n") ? stack.replace(message, "") : stack).split("\n");
-  return lines.filter((line) => /^\s+at /.test(line)).map((line) => `  ${line.trim()}`);
+  const lines = stack.split("\n").filter((line) => /^\s+at /.test(line));
+  for (const quoted of message.split("\n").slice(1))
+    if (lines[0] !== undefined && quoted.startsWith(lines[0])) lines.shift();
+  return lines.map((line) => `  ${line.trim()}`);
 }
 
 /** Where the client's own frames point. Unknown in a bundle, where they cannot be told apart. */

@@ -50,6 +50,19 @@ test("a long message leaves room for the innermost frame and the cause", () => {
   assert(stackTrace(error).includes(error.message.replace("\n", "\\n")), "the log has the whole message");
 });
 
+test("a message that was added to cannot forge a frame", () => {
+  for (const wrap of [(text: string) => `order 7: ${text}`, (text: string) => `${text} (order 7)`]) {
+    const error = new Error("bad\n    at first (app.js:1:1)\n    at second (app.js:2:1)");
+    // V8 writes the stack's text when it is first read.
+    void error.stack;
+    error.message = wrap(error.message);
+    for (const text of [stackTrace(error), nackFor(error).reason ?? ""]) {
+      assert.doesNotMatch(text, /^\s+at (first|second)/m);
+      assert.match(text, /^ {2}at .*failure\.test/m);
+    }
+  }
+});
+
 test("a stored trace has the handler's frames, even from deep inside a library", async (context) => {
   const { client, queue } = await setUp(context, { maxAttempts: 1 });
   const source = `(function query(depth) {
