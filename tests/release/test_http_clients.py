@@ -127,7 +127,10 @@ def test_connect_es_receives_and_subscribes(site, url, queue, version):
 
 @pytest.mark.parametrize("options", ["CONNECT HTTP1", "CONNECT HTTP3", "GRPC HTTP2"])
 def test_pythons_connectrpc_receives_and_subscribes_with_gzip(site, url, queue, options):
-    assert site.run(f"URL={url} QUEUE={queue} python '{PROGRAMS}/connect.py' {options}") == "received\nstreamed\n"
+    assert (
+        site.run(f"URL={url} QUEUE={queue} python '{PROGRAMS}/connect.py' {options}")
+        == "received\nstreamed\n"
+    )
     assert_empty(site, queue)
 
 

@@ -14,7 +14,9 @@ from pyqwest import HTTPVersion, SyncClient, SyncHTTPTransport
 from bbq_client import proto
 
 protocol, version = sys.argv[1:]
-transport = SyncHTTPTransport(tls_ca_cert=Path(os.environ["CA"]).read_bytes(), http_version=getattr(HTTPVersion, version))
+transport = SyncHTTPTransport(
+    tls_ca_cert=Path(os.environ["CA"]).read_bytes(), http_version=getattr(HTTPVersion, version)
+)
 client = ConnectClientSync(
     os.environ["URL"],
     codec=google_protobuf_binary_codec(),

@@ -114,7 +114,9 @@ class MoveTasks(Case):
             for _ in range(3):
                 message = self.receive_one(url, VisibilityTimeout=0)
                 letter = self.receive_one(dead, VisibilityTimeout=0)
-                [life] = {(it["MessageId"], int(it["Attributes"]["SentTimestamp"])) for it in (message, letter)}
+                [life] = {
+                    (it["MessageId"], int(it["Attributes"]["SentTimestamp"])) for it in (message, letter)
+                }
                 self.assertNotIn("MessageAttributes", message)
                 lives.append(life)
                 self.until_counts(dead, 1, 0, 0)
