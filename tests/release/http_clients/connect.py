@@ -4,14 +4,13 @@ import os
 import sys
 from pathlib import Path
 
+from bbq_client import proto
 from connectrpc.client import ConnectClientSync
 from connectrpc.compat import google_protobuf_binary_codec
 from connectrpc.compression.gzip import GzipCompression
 from connectrpc.method import IdempotencyLevel, MethodInfo
 from connectrpc.protocol import ProtocolType
 from pyqwest import HTTPVersion, SyncClient, SyncHTTPTransport
-
-from bbq_client import proto
 
 protocol, version = sys.argv[1:]
 transport = SyncHTTPTransport(
