@@ -1,4 +1,4 @@
-//! Fetches the JWT issuer's keys periodically, and on demand when a JWT has an unknown key ID.
+//! Fetches the JWT issuer's keys periodically, and on demand when no known key has signed a JWT.
 //!
 //! Invariants: fetches are at least [`FETCH_INTERVAL_MIN`] apart, whatever callers send, and a failed fetch
 //! keeps the previous keys.
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use bbq_auth::Authenticator;
 use bbq_auth::jwt::{JwtSettings, KeyRequests, KeySet, is_safe_url};
 use bbq_os::files::{self, Content, Origin};
@@ -49,7 +49,7 @@ pub(super) async fn refresh_keys(
         let settings_copy = settings.clone();
         let fetched =
             spawn_blocking(move || fetch(&settings_copy)).await.unwrap_or_else(|panic| Err(panic.into()));
-        let installed = fetched.context("keeping the previous ones").and_then(|keys| {
+        let installed = fetched.context("keeping any previous ones").and_then(|keys| {
             let is_usable = !keys.is_empty();
             // Also without a usable key, because the issuer has withdrawn the previous ones.
             jwts.set_keys(keys);
@@ -117,11 +117,13 @@ fn read_token(file: &Path) -> anyhow::Result<String> {
 
 fn download(agent: &Agent, url: &str, token: Option<&str>) -> anyhow::Result<String> {
     let proxy = proxy_for(&url.parse()?, |name| std::env::var(name).ok())?;
+    let route = proxy.as_ref().map_or_default(|it| format!(" through the proxy {}:{}", it.host(), it.port()));
     let mut request = agent.get(url).config().proxy(proxy).build();
     if let Some(token) = token {
         request = request.header("authorization", format!("Bearer {token}"));
     }
-    let mut response = request.call().with_context(|| url.to_owned())?;
+    let mut response =
+        request.call().map_err(|error| anyhow!("{url}{route}: {error}; {}", remedy(&error)))?;
     ensure!(
         response.status().is_success(),
         "{url} returned {}; redirects are not followed (jwt.keys)",
@@ -130,6 +132,18 @@ fn download(agent: &Agent, url: &str, token: Option<&str>) -> anyhow::Result<Str
     let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
     let body = body.with_context(|| url.to_owned())?;
     Ok(text_file::decode(&body).with_context(|| url.to_owned())?.to_owned())
+}
+
+fn remedy(error: &ureq::Error) -> &'static str {
+    match error {
+        ureq::Error::StatusCode(401 | 403) => {
+            "if the issuer wants a token for its keys, set jwt.keys_token_file"
+        }
+        ureq::Error::Io(cause) if cause.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) => {
+            "jwt.ca must name the CA that has signed the issuer's certificate"
+        }
+        _ => "check jwt.issuer and jwt.keys, and any https_proxy and no_proxy",
+    }
 }
 
 fn build_agent(settings: &JwtSettings) -> anyhow::Result<Agent> {
@@ -146,4 +160,34 @@ fn build_agent(settings: &JwtSettings) -> anyhow::Result<Agent> {
     // A redirect could lead to a URL without TLS.
     let config = Agent::config_builder().tls_config(tls.build()).max_redirects(0);
     Ok(config.timeout_global(Some(FETCH_TIMEOUT)).build().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_refusal_and_an_unknown_ca_get_their_setting() {
+        let forbidding = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let plain = format!("http://{}/", forbidding.local_addr().unwrap());
+        let router = axum::Router::new().fallback(async || http::StatusCode::FORBIDDEN);
+        tokio::spawn(bbq_transport::http1::serve(forbidding, router.clone(), Default::default()));
+
+        let [own, other] = ["own", "other"].map(bbq_harness::authority::CertificateAuthority::new);
+        other.issue("issuer.pem", "127.0.0.1", bbq_harness::authority::HOUR);
+        let pem = std::fs::read(other.path("issuer.pem")).unwrap();
+        let identity = tonic::transport::Identity::from_pem(&pem, &pem);
+        let tls = tonic::transport::ServerTlsConfig::new().identity(identity);
+        let incoming = tonic::transport::server::TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let secure = format!("https://{}/", incoming.local_addr().unwrap());
+        let server = tonic::transport::Server::builder().tls_config(tls).unwrap().add_routes(router.into());
+        tokio::spawn(server.serve_with_incoming(incoming));
+
+        for (url, setting) in [(plain, "jwt.keys_token_file"), (secure, "jwt.ca")] {
+            let settings = JwtSettings { ca: Some(own.path("ca.pem")), ..JwtSettings::default() };
+            let request = build_agent(&settings).unwrap().get(&url).config().proxy(None).build();
+            let error = spawn_blocking(|| request.call().unwrap_err()).await.unwrap();
+            assert!(remedy(&error).contains(setting), "{error}");
+        }
+    }
 }

@@ -1,9 +1,9 @@
 //! Chooses the proxy for an outgoing HTTPS request from the environment, by curl's rules.
 
-use anyhow::anyhow;
+use anyhow::Context as _;
 use http::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
-use ureq::Proxy;
+use ureq::{Proxy, ProxyProtocol};
 
 /// The proxy for `url`. Plain HTTP is allowed only on loopback, so it gets none.
 pub(super) fn proxy_for(
@@ -21,8 +21,12 @@ pub(super) fn proxy_for(
     if Matcher::builder().https("proxy").no(exceptions).build_lossy().intercept(url).is_none() {
         return Ok(None);
     }
-    // The value may hold a password.
-    Proxy::new(&proxy).map(Some).map_err(|_| anyhow!("{name} is not a URL such as http://proxy:3128"))
+    // ureq is built without SOCKS, and would panic.
+    let is_http = |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
+    // The error does not quote the value, which may hold a password.
+    Proxy::new(&proxy).ok().filter(is_http).map(Some).with_context(|| {
+        format!("{name} must be an HTTP proxy such as http://proxy:3128; to go without it, add the issuer to no_proxy")
+    })
 }
 
 #[cfg(test)]
@@ -50,6 +54,18 @@ mod tests {
             let proxy =
                 proxy_host(&format!("https://{host}/"), &[("HTTPS_PROXY", "p:1"), ("NO_PROXY", exceptions)]);
             assert_eq!(proxy.is_none(), is_direct, "{exceptions} {host}");
+        }
+    }
+
+    #[test]
+    fn a_proxy_that_cannot_be_used_is_named_without_its_password() {
+        for value in ["socks5://me:secret@proxy:1080", "socks4a://proxy", "http://me:secret@"] {
+            let variable = |name: &str| (name == "all_proxy").then(|| value.to_owned());
+            let error = proxy_for(&Uri::from_static("https://corp.test"), variable).unwrap_err().to_string();
+            assert!(
+                error.contains("all_proxy must be an HTTP proxy") && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 

@@ -75,7 +75,7 @@ pub enum Rejection {
     UnknownCertificate(CertificateNames),
     /// The JWT is invalid for the given reason.
     BadJwt(String),
-    /// The JWT's `kid` is not among the issuer's keys.
+    /// None of the issuer's known keys has signed the JWT.
     UnknownJwtKey,
     /// The JWT's `kid` is unknown, and the issuer's keys cannot be fetched.
     JwtKeysUnavailable,

@@ -87,7 +87,7 @@ impl Authenticator {
     pub fn abort_expired(&self) {
         self.table.abort_expired((self.clock)());
         if let Some(jwts) = &self.jwts {
-            jwts.abort_expired((self.clock)());
+            jwts.abort_expired(&self.table, (self.clock)());
         }
     }
 }

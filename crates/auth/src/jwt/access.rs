@@ -1,6 +1,7 @@
 //! What a verified JWT allows: the grants in its claims, or else those of the token for its subject.
 //!
-//! Invariant: a stream that a subject's token allows ends with that token, and also with the JWT.
+//! Invariant: a stream that a subject's token allows ends with that token, with the JWT, and when another token
+//! takes the subject over.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -8,14 +9,14 @@ use std::time::SystemTime;
 use bbq_api::rejection::Rejection;
 
 use crate::identity::Identity;
-use crate::tokens::TokenTable;
+use crate::tokens::{SubjectPattern, TokenTable};
 
 pub(super) enum Access {
     Claims(Arc<Identity>),
     Subject {
         subject: String,
-        /// One for each token that the JWT has used. There are several if a more specific token was added.
-        identities: Vec<Arc<Identity>>,
+        /// That of the token which the JWT has last used, with a signal of its own.
+        identity: Option<Arc<Identity>>,
         /// How to give the JWT grants of its own.
         advice: String,
     },
@@ -28,45 +29,63 @@ impl Access {
         table: &TokenTable,
         now: SystemTime,
     ) -> Result<Arc<Identity>, Rejection> {
-        let (subject, identities, advice) = match self {
+        let (subject, identity, advice) = match self {
             Self::Claims(identity) => return Ok(Arc::clone(identity)),
-            Self::Subject { subject, identities, advice } => (subject, identities, advice),
+            Self::Subject { subject, identity, advice } => (subject, identity, advice),
         };
-        let Some(token) = table.authenticate_subject(subject, now) else {
-            let argument = format!("jwt:{subject}");
-            return Err(Rejection::BadJwt(format!(
-                "no token is for its subject; run `bbq token create NAME --for {argument:?} --grant GRANT`, or {advice}"
-            )));
-        };
-        if let Some(known) =
-            identities.iter().find(|known| known.abort_signal.is_child_of(&token.abort_signal))
+        let token = table.authenticate_subject(subject, now);
+        expire_unless_from(identity, token.as_deref());
+        let token = token.ok_or_else(|| no_token(subject, advice))?;
+        let child =
+            || Arc::new(Identity { abort_signal: token.abort_signal.child(), ..Identity::clone(&token) });
+        Ok(Arc::clone(identity.get_or_insert_with(child)))
+    }
+
+    /// Aborts the JWT's streams if a new call would get another token. Their clients then connect with that one.
+    pub(super) fn expire_if_superseded(&mut self, table: &TokenTable, now: SystemTime) {
+        if self.is_in_use()
+            && let Self::Subject { subject, identity, .. } = self
         {
-            return Ok(Arc::clone(known));
+            expire_unless_from(identity, table.find_subject(subject, now).as_deref());
         }
-        identities.retain(|known| known.abort_signal.reason().is_none());
-        let identity =
-            Arc::new(Identity { abort_signal: token.abort_signal.child(), ..Identity::clone(&token) });
-        identities.push(Arc::clone(&identity));
-        Ok(identity)
     }
 
     pub(super) fn is_in_use(&self) -> bool {
-        self.identities()
-            .iter()
-            .any(|identity| Arc::strong_count(identity) > 1 || identity.abort_signal.is_in_use())
+        self.last_identity()
+            .is_some_and(|identity| Arc::strong_count(identity) > 1 || identity.abort_signal.is_in_use())
     }
 
     /// Aborts the JWT's streams.
     pub(super) fn expire(&self) {
-        for identity in self.identities() {
+        if let Some(identity) = self.last_identity() {
             identity.expire();
         }
     }
 
-    fn identities(&self) -> &[Arc<Identity>] {
+    fn last_identity(&self) -> Option<&Arc<Identity>> {
         match self {
-            Self::Claims(identity) => std::slice::from_ref(identity),
-            Self::Subject { identities, .. } => identities,
+            Self::Claims(identity) => Some(identity),
+            Self::Subject { identity, .. } => identity.as_ref(),
         }
     }
+}
+
+fn expire_unless_from(identity: &mut Option<Arc<Identity>>, token: Option<&Identity>) {
+    let old =
+        identity.take_if(|own| token.is_none_or(|token| !own.abort_signal.is_child_of(&token.abort_signal)));
+    // The streams of a revoked token keep that reason.
+    if let Some(old) = old.filter(|old| old.abort_signal.reason().is_none()) {
+        old.expire();
+    }
+}
+
+/// Strangers can choose a part of a subject, such as a branch's name, and an operator may paste the command.
+fn no_token(subject: &str, advice: &str) -> Rejection {
+    let is_exact = !subject.ends_with('*') && subject.parse::<SubjectPattern>().is_ok();
+    Rejection::BadJwt(match shlex::try_quote(&format!("jwt:{subject}")).ok().filter(|_| is_exact) {
+        Some(argument) => format!(
+            "no token is for its subject; run `bbq token create NAME --for {argument} --grant GRANT`, or {advice}"
+        ),
+        None => format!("no token is for its subject {subject:?}, and none can name it exactly; {advice}"),
+    })
 }

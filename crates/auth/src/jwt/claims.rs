@@ -115,7 +115,7 @@ fn access_from_claims(
         let prefix = required_prefix(grants_claim);
         let advice =
             format!("give it grants such as {prefix}publish:jobs in `{grants_claim}` (jwt.grants_claim)");
-        return Ok(Access::Subject { subject: name.to_owned(), identities: Vec::new(), advice });
+        return Ok(Access::Subject { subject: name.to_owned(), identity: None, advice });
     }
     if grants.len() > GRANTS_MAX {
         return Err(format!("it has more than {GRANTS_MAX} grants in `{grants_claim}` (jwt.grants_claim)"));

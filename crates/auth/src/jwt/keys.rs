@@ -4,7 +4,9 @@
 
 use std::sync::Arc;
 
-use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, PublicKeyUse};
+use base64::Engine as _;
+use base64::engine::general_purpose::{URL_SAFE_NO_PAD, URL_SAFE_NO_PAD_INDIFFERENT};
+use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind};
 use ring::signature;
 use ring::signature::{RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
@@ -57,10 +59,30 @@ pub(super) fn parse_algorithm(name: &str) -> Option<Algorithm> {
     if name == "Ed25519" { Some(Algorithm::EdDSA) } else { name.parse().ok() }
 }
 
+/// Writes a key's numbers as RFC 7518 prescribes. Issuers add padding, and add or drop leading zeros.
+fn normalize_numbers(fields: &mut serde_json::Map<String, serde_json::Value>) -> Option<()> {
+    let length = match fields.get("crv").and_then(serde_json::Value::as_str) {
+        Some("P-256" | "Ed25519") => 32,
+        Some("P-384") => 48,
+        _ => 0,
+    };
+    for (_, number) in fields.iter_mut().filter(|(name, _)| ["n", "e", "x", "y"].contains(&name.as_str())) {
+        let bytes = URL_SAFE_NO_PAD_INDIFFERENT.decode(number.as_str()?).ok()?;
+        let digits: Vec<u8> = bytes.into_iter().skip_while(|&byte| byte == 0).collect();
+        *number = URL_SAFE_NO_PAD
+            .encode([vec![0; usize::saturating_sub(length, digits.len())], digits].concat())
+            .into();
+    }
+    Some(())
+}
+
 impl IssuerKey {
     fn parse(mut jwk: serde_json::Value) -> Option<Self> {
-        let algorithm = match jwk.as_object_mut()?.remove("alg") {
-            None | Some(serde_json::Value::Null) => None,
+        let fields = jwk.as_object_mut()?;
+        fields.retain(|_, value| !value.is_null() && value != "");
+        normalize_numbers(fields)?;
+        let algorithm = match fields.remove("alg") {
+            None => None,
             Some(name) => Some(parse_algorithm(name.as_str()?)?),
         };
         let jwk: Jwk = serde_json::from_value(jwk).ok()?;
@@ -71,7 +93,10 @@ impl IssuerKey {
             (AlgorithmParameters::OctetKeyPair(_), _) => true,
             _ => false,
         };
-        let is_for_signatures = jwk.common.public_key_use != Some(PublicKeyUse::Encryption);
+        let is_for_signatures = jwk.common.public_key_use != Some(PublicKeyUse::Encryption)
+            && jwk.common.key_operations.as_ref().is_none_or(|all| {
+                all.is_empty() || all.contains(&KeyOperations::Verify) || all.contains(&KeyOperations::Sign)
+            });
         (is_supported && is_for_signatures).then_some(Self { jwk, decoding_key, algorithm })
     }
 
@@ -100,9 +125,7 @@ impl IssuerKey {
                     Algorithm::PS512 => &signature::RSA_PSS_2048_8192_SHA512,
                     _ => return false,
                 };
-                // Some issuers add a leading zero byte to the modulus, which ring rejects.
-                let n = n.strip_prefix(&[0]).unwrap_or(n);
-                RsaPublicKeyComponents { n, e: e.as_slice() }.verify(parameters, message, signature_bytes)
+                RsaPublicKeyComponents { n, e }.verify(parameters, message, signature_bytes)
             }
             DecodingKeyKind::SecretOrDer(point) => {
                 let curve: &dyn VerificationAlgorithm = match algorithm {

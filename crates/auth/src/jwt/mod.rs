@@ -1,6 +1,6 @@
 //! Authentication with JWTs from an external issuer, such as an OpenID Connect provider.
 //!
-//! This module does no I/O. When a JWT names an unknown key, it asks the server to refresh the keys through
+//! This module does no I/O. When no known key has signed a JWT, it asks the server to refresh the keys through
 //! [`KeyRequests`]. A signature is verified once, and the result is cached by the JWT's SHA-256.
 //!
 //! Invariants: a stream is aborted when its JWT expires or the issuer withdraws the signing key.
@@ -166,15 +166,12 @@ impl JwtVerifier {
         if let Some(verified) = keys.iter().find_map(|key| Some((Arc::clone(key), jwt.claims(key)?))) {
             return Ok(verified);
         }
-        // Unless the JWT names a known key, its key may be a new one.
-        if jwt.key_id.is_none() || keys.iter().all(|key| key.id().is_none()) {
-            return Err(Rejection::UnknownJwtKey);
+        let is_named = jwt.key_id.is_some() && keys.iter().any(|key| key.id().is_some());
+        if is_named && !keys.iter().any(|key| key.allows_algorithm(jwt.algorithm)) {
+            return Err(Rejection::BadJwt(format!("its key is not for the algorithm {:?}", jwt.algorithm)));
         }
-        Err(Rejection::BadJwt(if keys.iter().any(|key| key.allows_algorithm(jwt.algorithm)) {
-            "its signature is invalid".to_owned()
-        } else {
-            format!("its key is not for the algorithm {:?}", jwt.algorithm)
-        }))
+        // Its key may be a new one, also under an old `kid`.
+        Err(Rejection::UnknownJwtKey)
     }
 
     /// Requests a key refresh and waits for it.
@@ -184,8 +181,12 @@ impl JwtVerifier {
         fetched.await.map_err(|_| Rejection::JwtKeysUnavailable)
     }
 
-    pub(super) fn abort_expired(&self, now: SystemTime) {
-        self.cache().evict(|jwt| jwt.expires_at <= now);
+    pub(super) fn abort_expired(&self, table: &TokenTable, now: SystemTime) {
+        let mut cache = self.cache();
+        cache.evict(|jwt| jwt.expires_at <= now);
+        for jwt in cache.by_hash.values_mut() {
+            jwt.access.expire_if_superseded(table, now);
+        }
     }
 
     fn cache(&self) -> MutexGuard<'_, JwtCache> {

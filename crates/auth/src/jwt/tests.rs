@@ -51,7 +51,7 @@ fn an_invalid_jwt_is_rejected_with_the_reason() {
         (json!({ "bbq_grants": ["openid", "admin:billing", "publish:", 1] }), "jwt.grants_claim"),
     ];
     let signatures = [
-        (JwtIssuer::new("1").sign(&json!({})), "signature"),
+        (JwtIssuer::new("1").sign(&json!({})), "no key of the issuer has signed it"),
         (JwtIssuer::new("2").sign(&json!({})), "`kid`"),
         (issuer.sign_as("none", &json!({})), "not signed"),
         (issuer.sign_as("HS256", &json!({})), "not for the algorithm HS256"),
@@ -129,13 +129,34 @@ fn each_algorithm_accepts_only_a_valid_signature() {
 }
 
 #[test]
+fn a_key_works_with_padding_leading_zeros_and_empty_fields() {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::{URL_SAFE, URL_SAFE_NO_PAD};
+
+    let mut all = serde_json::from_str::<Value>(include_str!("signed.json")).unwrap();
+    for key in all["keys"].as_array_mut().unwrap() {
+        for name in ["n", "e", "x", "y"] {
+            if let Some(text) = key[name].as_str() {
+                key[name] = URL_SAFE.encode([vec![0], URL_SAFE_NO_PAD.decode(text).unwrap()].concat()).into();
+            }
+        }
+        key["alg"] = "".into();
+        key["use"] = "".into();
+    }
+    let jwts = trusting(&all.to_string());
+    for (algorithm, jwt) in all["jwts"].as_object().unwrap() {
+        assert_eq!(jwts.identify(jwt.as_str().unwrap(), at(0)).is_ok(), algorithm != "HS256", "{algorithm}");
+    }
+}
+
+#[test]
 fn a_cached_jwt_ends_on_expiry_or_key_removal() {
     let issuer = JwtIssuer::at("1", 0);
     let jwts = trusting(&issuer.jwks());
     let [short, long] = [100, 1000].map(|end| issuer.sign(&json!({ "exp": end })));
     let streams = [&short, &long].map(|jwt| jwts.identify(jwt, at(0)).unwrap());
     assert!(jwts.identify(&short, at(130)).is_err());
-    jwts.abort_expired(at(130));
+    jwts.abort_expired(&TokenTable::default(), at(130));
     jwts.set_keys(KeySet::parse(issuer.jwks().as_bytes()).unwrap());
     assert_eq!(streams.each_ref().map(|stream| stream.has_expired()), [true, false]);
     jwts.set_keys(KeySet::parse(JwtIssuer::new("1").jwks().as_bytes()).unwrap());
@@ -148,7 +169,7 @@ fn a_jwt_that_a_wrong_clock_expired_opens_streams_again() {
     let jwts = trusting(&issuer.jwks());
     let jwt = issuer.sign(&json!({ "exp": 100 }));
     jwts.identify(&jwt, at(0)).unwrap();
-    jwts.abort_expired(at(1_000_000));
+    jwts.abort_expired(&TokenTable::default(), at(1_000_000));
     assert!(!jwts.identify(&jwt, at(3)).unwrap().has_expired());
 }
 
@@ -161,7 +182,7 @@ fn the_cache_is_bounded_and_keeps_jwts_in_use() {
         jwts.identify(&issuer.sign(&json!({ "number": number })), at(0)).unwrap();
     }
     assert!(jwts.cache().by_hash.len() < CACHE_MAX && !stream.token().is_cancelled());
-    jwts.abort_expired(at(130));
+    jwts.abort_expired(&TokenTable::default(), at(130));
     assert!(stream.token().is_cancelled());
 }
 
@@ -226,7 +247,10 @@ fn each_key_that_fits_is_tried() {
         }
         jwts.identify(&issuer.sign_with_header(&json!({ "alg": "EdDSA" }), &json!({})), at(0)).unwrap();
     }
-    assert_eq!(jwts.identify(&stranger.sign(&json!({})), at(0)), Err(Rejection::UnknownJwtKey));
+    // Both make the server fetch the keys.
+    for new in [stranger, JwtIssuer::at("1", 0)] {
+        assert_eq!(jwts.identify(&new.sign(&json!({})), at(0)), Err(Rejection::UnknownJwtKey));
+    }
     let critical = json!({ "alg": "EdDSA", "crit": ["b64"], "b64": false });
     assert!(jwts.identify(&first.sign_with_header(&critical, &json!({})), at(0)).is_err());
 }
@@ -238,6 +262,7 @@ fn a_key_that_can_verify_nothing_is_skipped() {
         json!({ "kty": "RSA", "n": "AAAA", "e": "AQAB" }),
         json!({ "kty": "EC", "crv": "P-521", "x": "AAAA", "y": "AAAA" }),
         json!({ "kty": "OKP", "crv": "Ed25519", "x": "AAAA", "use": "enc" }),
+        json!({ "kty": "OKP", "crv": "Ed25519", "x": "AAAA", "key_ops": ["encrypt"] }),
     ] {
         assert!(KeySet::parse(json!({ "keys": [key] }).to_string().as_bytes()).unwrap().is_empty(), "{key}");
     }
@@ -257,20 +282,28 @@ fn a_subject_has_the_grants_of_its_token_until_either_ends() {
         let jwt = issuer.sign(&json!({ "sub": subject, "bbq_grants": null, "exp": end }));
         jwts.authenticate(&jwt, &table, at(0))
     };
-    assert!(open("ns:mail:a", 100).unwrap_err().status().message().contains("--for \"jwt:ns:mail:a\""));
+    let advice = |subject| open(subject, 100).unwrap_err().status().message().to_owned();
+    assert!(advice("ns:mail:a").contains("--for jwt:ns:mail:a "));
+    assert!(advice("ns:$(id)").contains("--for 'jwt:ns:$(id)' "));
+    assert!(!advice("ns:*").contains("--for"));
 
     let namespace = create("namespace", "ns:mail:*");
     let [short, long] = [100, 1000].map(|end| open("ns:mail:a", end).unwrap());
     assert!(short.name == "namespace" && short.allows(Permission::Consume, "jobs") && !short.is_admin());
     assert!(open("ns:mailer:a", 100).is_err());
-    create("account", "ns:mail:a");
-    let specific = open("ns:mail:a", 100).unwrap();
-    assert_eq!(specific.name, "account");
+    jwts.abort_expired(&table, at(130));
+    assert_eq!([&short, &long].map(|stream| stream.has_expired()), [true, false]);
 
-    jwts.abort_expired(at(130));
-    assert_eq!([&short, &specific, &long].map(|stream| stream.has_expired()), [true, true, false]);
+    // One JWT calls again after its subject has got a token of its own, and one only has a stream.
+    let [streaming, other] = ["ns:mail:a", "ns:mail:b"].map(|subject| open(subject, 2000).unwrap());
+    create("account", "ns:mail:a");
+    let specific = open("ns:mail:a", 1000).unwrap();
+    assert!(specific.name == "account" && long.has_expired());
+    jwts.abort_expired(&table, at(130));
+    assert_eq!([&streaming, &specific, &other].map(|stream| stream.has_expired()), [true, false, false]);
+
     table.commit(table.plan_revoke(&namespace.id, at(0)).unwrap());
-    assert!(long.abort_signal.token().is_cancelled());
-    assert!(matches!(long.abort_signal.reason(), Some(Rejection::TokenRevoked { .. })));
-    assert!(open("ns:mail:b", 1000).is_err());
+    assert!(other.abort_signal.token().is_cancelled());
+    assert!(open("ns:mail:b", 2000).is_err());
+    assert!(matches!(other.abort_signal.reason(), Some(Rejection::TokenRevoked { .. })));
 }

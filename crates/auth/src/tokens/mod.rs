@@ -129,23 +129,24 @@ impl TokenTable {
         names: &CertificateNames,
         now: SystemTime,
     ) -> Option<Arc<Identity>> {
-        self.authenticate_holder(names.patterns().map(Holder::Certificate), now)
+        Some(self.find_holder(names.patterns().map(Holder::Certificate), now)?.record_use(now))
     }
 
     /// Likewise for the subject of a verified JWT.
     pub(crate) fn authenticate_subject(&self, subject: &str, now: SystemTime) -> Option<Arc<Identity>> {
-        self.authenticate_holder(SubjectPattern::matching(subject).map(Holder::Subject), now)
+        Some(self.find_holder(SubjectPattern::matching(subject).map(Holder::Subject), now)?.record_use(now))
     }
 
-    fn authenticate_holder(
-        &self,
-        holders: impl Iterator<Item = Holder>,
-        now: SystemTime,
-    ) -> Option<Arc<Identity>> {
+    /// What [`Self::authenticate_subject`] would return. This does not count as a use.
+    pub(crate) fn find_subject(&self, subject: &str, now: SystemTime) -> Option<Arc<Identity>> {
+        Some(self.find_holder(SubjectPattern::matching(subject).map(Holder::Subject), now)?.identity())
+    }
+
+    fn find_holder(&self, holders: impl Iterator<Item = Holder>, now: SystemTime) -> Option<Arc<TokenEntry>> {
         let tokens = self.read();
         let mut candidates =
             holders.filter_map(|holder| tokens.by_holder.get(&holder)).flat_map(BTreeMap::values);
-        candidates.find(|entry| entry.is_valid(now)).map(|entry| entry.record_use(now))
+        candidates.find(|entry| entry.is_valid(now)).cloned()
     }
 
     /// Finds the key with which to verify a signature, if the token of `access_key_id` is valid at `now`.
