@@ -155,7 +155,7 @@ impl BodyReader {
     }
 
     async fn into_grpc_message(mut self: Box<Self>) -> Result<(Frame<Bytes>, Box<Self>), Status> {
-        let inflated_bytes = if self.is_compressed() { gzip::declared_length(&self.buffer) } else { 0 };
+        let inflated_bytes = if self.is_compressed() { gzip::declared_length(&self.buffer)? } else { 0 };
         let length = self.buffer.len().max(inflated_bytes);
         if length > self.request.bounds.bytes {
             return Err(oversize(self.request.bounds.bytes));
