@@ -83,6 +83,11 @@ def test_a_load_balancer_has_udp_only_on_request(values, protocols):
     assert {"protocol": "UDP", "port": 6789} in objects["NetworkPolicy"]["spec"]["ingress"][0]["ports"]
 
 
+@pytest.mark.parametrize("host, url", [("2001:db8::1", "[2001:db8::1]"), ("bbq.test", "bbq.test")])
+def test_the_url_has_the_host_of_an_own_certificate(host, url):
+    assert f"https://{url}:6789" in str(render("--set", f"tls.existingSecret=own,tls.host={host}"))
+
+
 def test_the_nodes_get_a_token_for_kubernetes_only_with_pod_tokens():
     def projected(*options):
         pod = render(*options)["StatefulSet"]["spec"]["template"]["spec"]

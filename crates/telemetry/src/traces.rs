@@ -262,7 +262,8 @@ async fn export_batches(
         if let Err(error) = &result {
             dropped.increment(count as u64);
             if is_healthy {
-                tracing::warn!(%error, "cannot export spans (tracing.otlp_endpoint); dropping them");
+                tracing::warn!(%error, "cannot export spans, so they are dropped; check tracing.otlp_endpoint. With https, the collector's \
+                     certificate must be no CA itself, and OTEL_EXPORTER_OTLP_CERTIFICATE must name a private CA");
             }
         } else if !is_healthy {
             tracing::info!("exporting spans succeeded again");

@@ -31,11 +31,16 @@ pub(super) fn silent(url: &str, protocol: &str, timeout: Duration) -> Error {
 
 /// The client has rejected the server's certificate with `alert`.
 pub(super) fn bad_server_certificate(url: &str, alert: Alert, cause: &str) -> Error {
-    let remedy = if alert == Alert::CertificateExpired {
-        "renew the server's certificate, or check this machine's clock"
-    } else {
-        "the CA (BBQ_CA_FILE, or the profile's `ca`) did not sign this server's certificate, or the \
-         certificate is not valid for this host"
+    let remedy = match alert {
+        Alert::CertificateExpired => "renew the server's certificate, or check this machine's clock",
+        Alert::DecryptError => {
+            "the CA (BBQ_CA_FILE, or the profile's `ca`) did not sign this server's certificate, or has used an \
+             algorithm that is not supported; sign with SHA-256 and a key on RSA, P-256 or P-384"
+        }
+        _ => {
+            "the CA (BBQ_CA_FILE, or the profile's `ca`) did not sign this server's certificate, or the \
+             certificate is not valid for this host"
+        }
     };
     Error::Certificate { url: url.to_owned(), reason: format!("{cause}; {remedy}") }
 }

@@ -51,7 +51,7 @@ impl ReloadingClientVerifier {
         Ok(())
     }
 
-    /// Tells the operator why a certificate from a trusted CA is refused. Its client sees only a TLS alert.
+    /// Tells the operator why a certificate is refused, if there is a remedy. Its client sees only a TLS alert.
     fn log_refusal(&self, leaf: &CertificateDer<'_>, refusal: &Refusal) {
         let mut logged_at = self.logged_at.lock().unwrap_or_else(PoisonError::into_inner);
         if !matches!(refusal, Refusal::Chain(_))

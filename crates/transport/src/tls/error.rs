@@ -27,7 +27,10 @@ pub enum IdentityError {
         /// The parser's error message.
         reason: String,
     },
-    #[error("{path}: contains no certificate; it must have a `-----BEGIN CERTIFICATE-----` section")]
+    #[error(
+        "{path}: contains no certificate; it must have a `-----BEGIN CERTIFICATE-----` section, which \
+         `openssl x509 -in OLD -out NEW` makes of a TRUSTED CERTIFICATE"
+    )]
     NoCertificate { path: PathBuf },
     /// The file is PEM and holds no private key.
     #[error("{path}: contains no private key; it must have a `-----BEGIN PRIVATE KEY-----` section")]

@@ -15,9 +15,11 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 use rustls::sign::CertifiedKey;
 
 use super::error::IdentityError;
+use super::x509;
 
 const SECTION_START: &str = "-----BEGIN ";
 const ENCRYPTED_KEY: &str = "the key is encrypted; `openssl pkey -in OLD -out NEW` removes the passphrase";
+pub(super) const VERSION_1: &str = "is of version 1, and so has no names; issue it with a subjectAltName, as `openssl x509 -req -extfile` does";
 /// Says which private keys ring can load.
 pub(super) const KEY_ADVICE: &str = "it must be unencrypted, and RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519, so \
     replace one on P-521. An EC key from keytool lacks its public part, which `openssl ec -in OLD -out NEW` adds";
@@ -132,6 +134,9 @@ pub(super) fn load_certified_key(
         .key_provider
         .load_private_key(read_private_key(key_path)?)
         .map_err(|_| IdentityError::unusable(key_path, &format!("the key cannot be used; {KEY_ADVICE}")))?;
+    if chain.first().is_some_and(|leaf| x509::is_version_1(leaf)) {
+        return Err(IdentityError::unusable(certificate_path, &format!("the certificate {VERSION_1}")));
+    }
     let certified = CertifiedKey::new(chain, signer);
     match certified.keys_match() {
         Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => {

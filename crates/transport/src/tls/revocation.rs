@@ -16,7 +16,7 @@ use x509_parser::oid_registry::{
 };
 use x509_parser::prelude::{
     AlgorithmIdentifier, CertificateRevocationList, DistributionPointName, FromDer as _, GeneralName,
-    IssuingDistributionPoint, ParsedExtension, X509Certificate, X509Extension,
+    IssuingDistributionPoint, ParsedExtension, X509Certificate, X509Error, X509Extension,
 };
 use x509_parser::verify::verify_signature;
 
@@ -86,6 +86,12 @@ impl RevocationLists {
                 CertificateRevocationList::from_der(der).map_err(|error| unusable(malformed(&error)))?;
             let list = List::new(der, &parsed).map_err(unusable)?;
             let extension = |oid| parsed.tbs_cert_list.find_extension(&oid).map(|it| it.value.to_vec());
+            let mut checks = cas.iter().filter_map(|ca| list.verify(ca)).peekable();
+            if checks.peek().is_some() && checks.all(|it| it == Err(X509Error::SignatureUnsupportedAlgorithm))
+            {
+                let problem = "has a signature that cannot be verified; sign it with SHA-256 and a key on RSA, P-256 or P-384";
+                return Err(unusable(problem.to_owned()));
+            }
             // The key of an intermediate CA is unknown until a client presents it.
             let key = match cas.iter().find(|ca| list.is_from(ca)) {
                 Some(ca) => Some(ca.public_key().raw.to_vec()),
@@ -194,14 +200,19 @@ impl List {
 
     /// Whether the list has the name of `ca`, and the signature of its key.
     fn is_from(&self, ca: &X509Certificate<'_>) -> bool {
+        self.verify(ca) == Some(Ok(()))
+    }
+
+    /// Checks the signature, if the list has the name of `ca`.
+    fn verify(&self, ca: &X509Certificate<'_>) -> Option<Result<(), X509Error>> {
         let Signed { content, algorithm, signature } = &self.signed;
         if self.issuer == ca.subject().as_raw()
             && let Ok((_, algorithm)) = AlgorithmIdentifier::from_der(algorithm)
             && let Ok((_, signature)) = BitString::from_der(signature)
         {
-            return verify_signature(ca.public_key(), &algorithm, &signature, content).is_ok();
+            return Some(verify_signature(ca.public_key(), &algorithm, &signature, content));
         }
-        false
+        None
     }
 }
 

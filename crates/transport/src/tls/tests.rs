@@ -344,6 +344,7 @@ fn a_key_that_cannot_be_used_gets_its_remedy() {
         ("p521.pem", "P-256, P-384"),
         ("keytool.pem", "openssl ec -in"),
         ("encrypted.pem", "openssl pkey -in"),
+        ("certificate-version-1.pem", "subjectAltName"),
     ] {
         let error = load(name).map(drop).unwrap_err().to_string();
         assert!(error.contains(name) && error.contains(remedy), "{error}");
@@ -352,7 +353,7 @@ fn a_key_that_cannot_be_used_gets_its_remedy() {
 }
 
 #[test]
-fn a_list_of_version_1_is_used_and_a_ca_on_p521_gets_its_remedy() {
+fn a_list_of_version_1_is_used_and_what_cannot_be_verified_gets_its_remedy() {
     let trust = |ca, crl: Option<&str>| {
         let config = ClientAuthConfig { ca: sample(ca), crl: crl.map(sample), auth: ClientAuth::Required };
         trust::TrustStore::new(trust::TrustFiles::read(&config)?, &config)
@@ -360,4 +361,16 @@ fn a_list_of_version_1_is_used_and_a_ca_on_p521_gets_its_remedy() {
     assert!(trust("list-version-1.pem", Some("list-version-1.pem")).unwrap().crl_expiry().is_some());
     let error = trust("p521.pem", None).map(drop).unwrap_err().to_string();
     assert!(error.contains("P-521") && error.contains("P-256"), "{error}");
+    let error = trust("list-sha512.pem", Some("list-sha512.pem")).map(drop).unwrap_err().to_string();
+    assert!(error.contains("list 1 of 1") && error.contains("SHA-256"), "{error}");
+    let store = trust("list-sha512.pem", None).unwrap();
+    for (name, refusal) in [
+        ("certificate-sha512.pem", trust::Refusal::Algorithm),
+        ("certificate-version-1.pem", trust::Refusal::Version1),
+    ] {
+        let leaf = &pem::read_certificates(&sample(name)).unwrap()[0];
+        let in_2030 =
+            rustls::pki_types::UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_900_000_000));
+        assert_eq!(store.verify(leaf, &[], in_2030).err(), Some(refusal));
+    }
 }

@@ -41,6 +41,12 @@ pub(super) struct TrustStore {
 pub(super) enum Refusal {
     #[error(transparent)]
     Chain(#[from] rustls::Error),
+    #[error("it {}", pem::VERSION_1)]
+    Version1,
+    #[error(
+        "its chain has a signature that cannot be verified; sign with SHA-256 and a key on RSA, P-256 or P-384"
+    )]
+    Algorithm,
     #[error("it is revoked, or its CA is")]
     Revoked,
     #[error(
@@ -56,6 +62,8 @@ impl From<Refusal> for rustls::Error {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Chain(error) => error,
+            Refusal::Version1 => CertificateError::BadEncoding.into(),
+            Refusal::Algorithm => CertificateError::BadSignature.into(),
             Refusal::Revoked => CertificateError::Revoked.into(),
             Refusal::UnknownStatus => CertificateError::UnknownRevocationStatus.into(),
             Refusal::Names(_) => CertificateError::InvalidPurpose.into(),
@@ -130,7 +138,15 @@ impl TrustStore {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Refusal> {
         // First, so that only a chain from a trusted CA causes any further work.
-        let verified = self.chains.verify_client_cert(leaf, intermediates, now)?;
+        let verified =
+            self.chains.verify_client_cert(leaf, intermediates, now).map_err(|error| match error {
+                rustls::Error::InvalidCertificate(
+                    CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+                    | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+                ) => Refusal::Algorithm,
+                _ if x509::is_version_1(leaf) => Refusal::Version1,
+                other => other.into(),
+            })?;
         x509::client_names(leaf)?;
         let Some(lists) = &self.lists else { return Ok(verified) };
         let considered = &intermediates[..intermediates.len().min(INTERMEDIATES_MAX)];

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use bbq_types::CertificateNames;
 use rustls::pki_types::CertificateDer;
 use rustls::server::ParsedCertificate;
-use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
+use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Version};
 
 use crate::peer::{SeveralSpiffeIds, certificate_names};
 
@@ -52,6 +52,10 @@ pub(super) fn public_key_algorithm(certificate: &[u8]) -> Option<Vec<u8>> {
         reader.read_sequence(|fields| Ok((fields.next().read_der()?, fields.next().read_der()?)))
     });
     fields.ok().map(|(algorithm, _key)| algorithm)
+}
+
+pub(super) fn is_version_1(certificate: &[u8]) -> bool {
+    X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.version() == X509Version::V1)
 }
 
 /// The subject's common name.

@@ -59,7 +59,8 @@ metadata:
 {{- end }}
 
 {{- define "bbq.url" -}}
-https://{{ .Values.tls.host | default (printf "%s.%s.svc" (include "bbq.name" .) .Release.Namespace) }}:6789
+{{- $host := .Values.tls.host | default (printf "%s.%s.svc" (include "bbq.name" .) .Release.Namespace) -}}
+https://{{ ternary (printf "[%s]" $host) $host (contains ":" $host) }}:6789
 {{- end }}
 
 {{/* The ports that clients call, as a JSON list. */}}
