@@ -16,15 +16,18 @@ export const routes = {
   cluster: "#/cluster",
   queue: (name, section = "") => `#/queues/${encode(name)}${section && `/${section}`}`,
   job: (queue, id) => `${routes.queue(queue, "jobs")}/${encode(id)}`,
-  failure: (queue, groupId, { kind, search }) =>
-    [routes.queue(queue, "failures"), ...[groupId, kind, search].map(encode)].join("/").replace(/\/+$/, ""),
+  failure: (queue, groupId, { kind, search, fairnessKey, orderingKey }) =>
+    [routes.queue(queue, "failures"), ...[groupId, kind, search, fairnessKey, orderingKey].map(encode)]
+      .join("/")
+      .replace(/\/+$/, ""),
 };
 
 /** `{ view: "queues", queue: "shop/mails", section: "jobs", item: "receipt-1041", filter }` */
 export function currentRoute() {
   const parts = location.hash.replace(/^#\//, "").split("/").map(decoded);
-  const [view = "", queue = "", section = "", item = "", kind = "", search = ""] = parts;
-  return { view: view || "queues", queue, section, item, filter: { kind, search } };
+  const [view = "", queue = "", section = "", item = "", ...conditions] = parts;
+  const [kind = "", search = "", fairnessKey = "", orderingKey = ""] = conditions;
+  return { view: view || "queues", queue, section, item, filter: { kind, search, fairnessKey, orderingKey } };
 }
 
 function decoded(text) {

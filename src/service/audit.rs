@@ -148,6 +148,10 @@ pub(super) fn selector(selector: &proto::MessageSelector) -> String {
         labelled("group", &selector.group_id),
         if selector.search.is_empty() { "" } else { "search" }.to_owned(),
         labelled("source", &selector.source_queue),
+        labelled("source", &sequences(&selector.source_sequences)),
+        labelled("id", &selector.id),
+        if selector.fairness_key.is_empty() { "" } else { "fairness key" }.to_owned(),
+        if selector.ordering_key.is_empty() { "" } else { "ordering key" }.to_owned(),
         if selector.failed { "failed" } else { "" }.to_owned(),
     ])
 }

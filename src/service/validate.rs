@@ -34,7 +34,9 @@ const MATCH_ATTRIBUTES_MAX: usize = 16;
 const MATCH_ATTRIBUTE_BYTES_MAX: usize = 4 << 10;
 /// The allowance for a message's other fields, the server's attributes and its protobuf framing.
 const OVERHEAD_BYTES_MAX: usize = 8 << 10;
-const ORDERING_KEY_MAX: usize = 256;
+pub(super) const ORDERING_KEY_MAX: usize = 256;
+/// The maximum length of a text to search for.
+pub(super) const SEARCH_BYTES_MAX: usize = 256;
 /// The maximum length of an id of either kind.
 pub(super) const ID_BYTES_MAX: usize = 256;
 const KIND_BYTES_MAX: usize = 128;

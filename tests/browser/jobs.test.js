@@ -188,7 +188,7 @@ test("a search that the server rejects leaves no messages to act on", async () =
   });
 });
 
-test("outcomes are filtered by kind and text, beyond the first page", async () => {
+test("outcomes are filtered by kind, text, state and time, beyond the first page", async () => {
   await createQueue("combed");
   await fail("combed", "No Mailbox", [job("a", { kind: "mail" }), job("b", { kind: "sms" })], DEAD_LETTER);
   const newer = Array.from({ length: 60 }, (_, number) => job(`new-${number}`, { kind: "mail" }));
@@ -201,7 +201,28 @@ test("outcomes are filtered by kind and text, beyond the first page", async () =
       .getByRole("table")
       .filter({ hasText: "mail a", hasNotText: /sms|timeout/ })
       .waitFor();
-    await page.getByText("Searched the latest 62 outcomes").waitFor();
+    await page.getByText("Searched 62 outcomes").waitFor();
+    await page.getByRole("combobox", { name: "Outcome" }).selectOption("succeeded");
+    await page.getByText("No outcome matches.").waitFor();
+    await page.getByRole("combobox", { name: "Outcome" }).selectOption("dead");
+    await row(page, "mail a", "dead");
+    await page.getByLabel("before").fill("2020-01-01T00:00");
+    await page.getByText("Searched 0 outcomes").waitFor();
+  });
+});
+
+test("a deletion by key spares the keys that only contain it", async () => {
+  await createQueue("keyed");
+  const keys = ["cust-12", "cust-120", "Cust-12"];
+  await publish("keyed", ...keys.map((key) => ({ body: `for ${key}`, fairnessKey: key })));
+  await open("/queues/keyed", async (page) => {
+    await row(page, "3", "for Cust-12");
+    await filterBy(page, "Fairness key", "cust-12");
+    await page.getByRole("table").filter({ hasText: "for cust-12", hasNotText: "cust-120" }).waitFor();
+    await button(page, "Delete all that match").click();
+    await button(page.getByRole("dialog", { name: /with the fairness key “cust-12”/ }), "Delete").click();
+    await waitForStatus(page, "Deleted 1 message.");
+    assert.deepEqual(await bodies("keyed"), ["for cust-120", "for Cust-12"]);
   });
 });
 

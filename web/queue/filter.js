@@ -1,23 +1,25 @@
-// The filter by kind and text that the lists of messages, failures and outcomes share.
+// The filter by kind, key and text that the lists of messages, failures and outcomes share.
 //
-// A filter is `{ kind, search }`, as in a MessageSelector. Typed text counts once it is committed, because
-// each change starts a scan on the server.
+// A filter has these fields of a MessageSelector, or some of them. Typed text counts once it is committed,
+// because each change starts a scan on the server.
 
-import { html } from "../vendor/lit-html/lit-html.js";
+import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { oneLine } from "../format.js";
 
-export const NO_FILTER = { kind: "", search: "" };
+export const NO_FILTER = { kind: "", search: "", fairnessKey: "", orderingKey: "" };
 
-export const isFiltered = ({ kind, search }) => Boolean(kind || search);
+export const isFiltered = (filter) => Object.keys(NO_FILTER).some((name) => filter[name]);
 
 /** The filter in words, as clauses that follow "messages". */
-export const conditionsOf = ({ kind, search }) =>
+export const conditionsOf = ({ kind, search, fairnessKey, orderingKey }) =>
   [
     kind && `of the kind “${oneLine(kind)}”`,
+    fairnessKey && `with the fairness key “${oneLine(fairnessKey)}”`,
+    orderingKey && `with the ordering key “${oneLine(orderingKey)}”`,
     search && `whose error, body or key contains “${oneLine(search)}”`,
   ].filter(Boolean);
 
-/** The two input fields. `changed` receives the part of the filter that the user has committed. */
+/** An input for each field of `filter`. `changed` receives the part of the filter that the user has committed. */
 export function filterFields(filter, changed, searchLabel = "Search errors and bodies") {
   const field = (name, label) =>
     html`<input
@@ -32,7 +34,13 @@ export function filterFields(filter, changed, searchLabel = "Search errors and b
       @change=${({ target }) => changed({ [name]: target.value.trim() })}
       @input=${({ target }) => target.value || changed({ [name]: "" })}
     />`;
-  return html`${field("search", searchLabel)} ${field("kind", "Exact kind")}`;
+  const labels = {
+    search: searchLabel,
+    kind: "Exact kind",
+    fairnessKey: "Fairness key",
+    orderingKey: "Ordering key",
+  };
+  return Object.entries(labels).map(([name, label]) => (name in filter ? field(name, label) : nothing));
 }
 
 /** Whether `change` differs from `filter`. A field that was emptied reports that again when it loses the focus. */

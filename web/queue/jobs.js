@@ -1,23 +1,23 @@
 // The jobs tab of a queue: finds a message by its ID, and lists the outcomes of those that finished last.
-//
-// ListOutcomes has no selector, so the tab filters a bounded number of the latest outcomes itself.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
 import { age, dateTime, oneLine, plural, since } from "../format.js";
 import { navigate, routes } from "../navigation.js";
 import { errorMessage, requestRender, table } from "../ui.js";
-import { NO_FILTER, filterFields, isChange, isFiltered } from "./filter.js";
+import { filterFields, isChange } from "./filter.js";
 import { runTime, stateBadge } from "./job.js";
 import { jobLink, reasonText } from "./message.js";
 
 /** The number of outcomes shown at first, and added by the "more" button. */
 const ROWS_STEP = 50;
-/** With a filter, the tab reads up to this many outcomes for each row that it may show. */
-const SCANNED_PER_ROW = 20;
 const PAGE_SIZE_MAX = 1000;
 /** The list shows this many characters of an error. The job's view has all of it. */
 const ERROR_LENGTH_MAX = 120;
+
+const FINAL_STATES = ["succeeded", "dead", "cancelled", "expired", "dropped", "replaced"];
+/** `since` and `until` are the values of their inputs, in the browser's time zone. */
+const NO_FILTER = { kind: "", search: "", state: "", since: "", until: "" };
 
 export class Jobs {
   #queue;
@@ -60,23 +60,27 @@ export class Jobs {
 
   async #read(signal) {
     const outcomes = [];
-    const scannedMax = this.#rowsMax * (isFiltered(this.#filter) ? SCANNED_PER_ROW : 1);
+    const conditions = conditionsOf(this.#filter);
     let scanned = 0;
     let pageToken = "";
     // A page may be short without being the last.
     do {
-      const pageSize = Math.min(PAGE_SIZE_MAX, scannedMax - scanned);
-      const request = { queue: this.#queue, pageSize, pageToken };
+      const pageSize = Math.min(PAGE_SIZE_MAX, this.#rowsMax - outcomes.length);
+      const request = { queue: this.#queue, pageSize, pageToken, ...conditions };
       const page = await call("AdminService/ListOutcomes", request, signal);
-      scanned += page.outcomes?.length ?? 0;
-      outcomes.push(...(page.outcomes ?? []).filter((outcome) => matches(outcome, this.#filter)));
+      scanned += page.scanned ?? 0;
+      outcomes.push(...(page.outcomes ?? []));
       pageToken = page.nextPageToken ?? "";
-    } while (pageToken && scanned < scannedMax && outcomes.length < this.#rowsMax);
-    this.#outcomes = outcomes.slice(0, this.#rowsMax);
+    } while (pageToken && outcomes.length < this.#rowsMax);
+    this.#outcomes = outcomes;
     this.#scanned = scanned;
-    this.#hasMore = pageToken !== "" || outcomes.length > this.#rowsMax;
+    this.#hasMore = pageToken !== "";
     this.#error = "";
     requestRender();
+  }
+
+  get #isFiltered() {
+    return Object.values(this.#filter).some(Boolean);
   }
 
   #filterBy(change) {
@@ -114,12 +118,23 @@ export class Jobs {
   }
 
   #filterBar() {
-    const isSearched = this.#outcomes && isFiltered(this.#filter);
+    const isSearched = this.#outcomes && this.#isFiltered;
+    const time = (name, label) =>
+      html`<label class="hint"
+        >${label}
+        <input
+          type="datetime-local"
+          .value=${this.#filter[name]}
+          @change=${({ target }) => this.#filterBy({ [name]: target.value })}
+      /></label>`;
     return html`<div class="bar">
       ${filterFields(this.#filter, (change) => this.#filterBy(change), "Search IDs and errors")}
-      <span class="hint"
-        >${isSearched ? `Searched the latest ${plural(this.#scanned, "outcome")}` : nothing}</span
-      >
+      <select aria-label="Outcome" @change=${({ target }) => this.#filterBy({ state: target.value })}>
+        <option value="">every outcome</option>
+        ${FINAL_STATES.map((state) => html`<option ?selected=${state === this.#filter.state}>${state}</option>`)}
+      </select>
+      ${time("since", "from")} ${time("until", "before")}
+      <span class="hint">${isSearched ? `Searched ${plural(this.#scanned, "outcome")}` : nothing}</span>
     </div>`;
   }
 
@@ -132,7 +147,7 @@ export class Jobs {
     }
     if (this.#error) return errorMessage(this.#error);
     if (!this.#outcomes) return html`<p class="empty">Loading…</p>`;
-    if (!this.#scanned) {
+    if (!this.#outcomes.length && !this.#isFiltered) {
       return html`<p class="empty">
         No job has finished recently. A job is a message that was published with an ID.
       </p>`;
@@ -147,9 +162,16 @@ export class Jobs {
   }
 }
 
-function matches({ kind, id = "", lastError = "" }, filter) {
-  if (filter.kind && kind !== filter.kind) return false;
-  return [id, lastError].some((text) => text.toLowerCase().includes(filter.search.toLowerCase()));
+/** The filter as fields of a ListOutcomesRequest. */
+function conditionsOf({ kind, search, state, since, until }) {
+  const time = (text) => (text ? new Date(text).toJSON() : undefined);
+  return {
+    kind,
+    search,
+    state: `JOB_STATE_${state.toUpperCase() || "UNSPECIFIED"}`,
+    since: time(since),
+    until: time(until),
+  };
 }
 
 function errorStart({ lastError }) {

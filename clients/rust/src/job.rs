@@ -162,9 +162,22 @@ impl Client {
             queue: queue.to_owned(),
             page_size: page.size,
             page_token: page.token,
+            ..proto::ListOutcomesRequest::default()
         };
-        let response = call!(self.rpc, admin_service, list_outcomes, request).await?;
+        let response = self.search_outcomes(request).await?;
         Ok(Page { items: response.outcomes, next_page_token: response.next_page_token })
+    }
+
+    /// Like [`Self::list_outcomes`], for the outcomes of one kind, state or range of time. A page may be empty
+    /// without being the last.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn search_outcomes(
+        &self,
+        request: proto::ListOutcomesRequest,
+    ) -> Result<proto::ListOutcomesResponse, Error> {
+        call!(self.rpc, admin_service, list_outcomes, request).await
     }
 }
 

@@ -12,14 +12,13 @@ use crate::connection::with_client;
 use crate::deletion::Consent;
 use crate::global_args::GlobalArgs;
 use crate::inspect::{failure_json, failure_origin, preview};
+use crate::numbers::{self, check_unambiguous};
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, escape, escape_lines, print_stderr};
 use crate::record::{
     bytes_json, count_with_noun, count_with_verb, format_timestamp, json_object, message_label, text_json,
 };
-use crate::selector::{
-    Action, SelectorArgs, check_unambiguous, hint_at_near_matches, warn_of_earlier_dead_letters,
-};
+use crate::selector::{Action, SelectorArgs, hint_at_near_matches, warn_of_earlier_dead_letters};
 
 const COLUMNS: [Column; 6] = [
     Text("GROUP"),
@@ -51,13 +50,14 @@ impl Failures {
         let mut output = Output::new(global);
         with_client(global, async |client| {
             warn_of_hidden_dead_letters(&client, &self.queue).await;
-            warn_of_earlier_dead_letters(&client, &self.queue, &self.selector()?).await;
+            let selector = numbers::resolve(&client, &self.queue, self.selector()?).await?;
+            warn_of_earlier_dead_letters(&client, &self.queue, &selector).await;
             if self.retry {
-                self.retry(&client, &mut output).await
+                self.retry(&client, &selector, &mut output).await
             } else if self.delete {
-                self.delete(&client, &mut output).await
+                self.delete(&client, &selector, &mut output).await
             } else {
-                self.list(&client, &mut output).await
+                self.list(&client, &selector, &mut output).await
             }
         })
         .await
@@ -80,11 +80,11 @@ impl Failures {
         self.selector.to_proto().is_ok_and(|selector| selector == MessageSelector::default())
     }
 
-    async fn list(&self, client: &Client, output: &mut Output) -> Result<()> {
+    async fn list(&self, client: &Client, selector: &MessageSelector, output: &mut Output) -> Result<()> {
         let queue = &self.queue;
-        let groups = client.failures(queue, self.selector()?).await?.groups;
+        let groups = client.failures(queue, selector.clone()).await?.groups;
         if let [group] = groups.as_slice()
-            && group.id == self.selector()?.group_id
+            && group.id == selector.group_id
         {
             return output.print_result(group_text(group), &group_json(group));
         }
@@ -98,7 +98,7 @@ impl Failures {
         };
         output.print_table(COLUMNS, &rows, &empty_hint)?;
         if rows.is_empty() && !self.selects_all() && !output.is_json() {
-            hint_at_near_matches(client, &self.queue, &self.selector()?).await;
+            hint_at_near_matches(client, &self.queue, selector).await;
         }
         if !rows.is_empty() && !output.is_json() {
             print_stderr("--group ID shows a group's messages; add --retry or --delete to act on them");
@@ -114,9 +114,9 @@ impl Failures {
         Some(peek_first(client, &self.queue).await.ok()??.dead_letter?.source_queue)
     }
 
-    async fn retry(&self, client: &Client, output: &mut Output) -> Result<()> {
+    async fn retry(&self, client: &Client, selector: &MessageSelector, output: &mut Output) -> Result<()> {
         let action = Action::Redrive { target: String::new(), count: None };
-        let totals = action.apply(client, &self.queue, &self.selector()?).await?;
+        let totals = action.apply(client, &self.queue, selector).await?;
         let promoted = totals.promoted;
         let redriven = totals.changed;
         let text = format!(
@@ -127,7 +127,7 @@ impl Failures {
         let skipped = totals.skipped_count();
         if promoted + redriven + skipped == 0 {
             self.explain_no_effect("waits for a backoff or is a dead letter that can be redriven");
-            hint_at_near_matches(client, &self.queue, &self.selector()?).await;
+            hint_at_near_matches(client, &self.queue, selector).await;
         }
         output
             .print_result(text, &json!({"queue": self.queue, "promoted": promoted, "redriven": redriven}))?;
@@ -136,13 +136,13 @@ impl Failures {
         Ok(())
     }
 
-    async fn delete(&self, client: &Client, output: &mut Output) -> Result<()> {
-        self.consent.confirm_selection(client, &self.queue, &self.selector()?).await?;
-        let totals = Action::Delete.apply(client, &self.queue, &self.selector()?).await?;
+    async fn delete(&self, client: &Client, selector: &MessageSelector, output: &mut Output) -> Result<()> {
+        self.consent.confirm_selection(client, &self.queue, selector).await?;
+        let totals = Action::Delete.apply(client, &self.queue, selector).await?;
         let deleted = totals.changed;
         if deleted == 0 {
             self.explain_no_effect("has failed");
-            hint_at_near_matches(client, &self.queue, &self.selector()?).await;
+            hint_at_near_matches(client, &self.queue, selector).await;
         }
         let json = json!({"queue": self.queue, "deleted": deleted});
         output.print_result(format_args!("{} deleted", count_with_noun(deleted, "message")), &json)?;

@@ -12,6 +12,7 @@ use crate::argument::integer;
 use crate::connection::with_client;
 use crate::global_args::GlobalArgs;
 use crate::layout::ellipsize;
+use crate::numbers;
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, escape, escape_lines, print_stderr};
 use crate::record::{self, format_timestamp, json_object, message_label, text_json};
@@ -97,6 +98,7 @@ impl Peek {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let selector = self.selector.to_proto()?;
         with_client(global, async |client| {
+            let selector = numbers::resolve(&client, &self.queue, selector.clone()).await?;
             warn_of_earlier_dead_letters(&client, &self.queue, &selector).await;
             let fetch_page = async |page| client.peek_matching(&self.queue, selector.clone(), page).await;
             let Page { items, next_page_token } =
@@ -115,7 +117,8 @@ impl Peek {
             }
             if items.iter().filter_map(|it| it.dead_letter.as_ref()).any(|it| it.source_queue == self.queue) {
                 print_stderr(
-                    "the sequence numbers of dead letters that have moved are those of the dead-letter queue",
+                    "the sequence numbers of dead letters that have moved are those of the dead-letter queue; name that \
+                     queue to select one by its number",
                 );
             }
             if !next_page_token.is_empty() {

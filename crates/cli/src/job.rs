@@ -1,4 +1,4 @@
-//! `bbq message show|cancel` and `bbq outcomes`: commands for messages that were published with an id.
+//! `bbq message show|cancel`: commands for messages that were published with an id.
 //!
 //! A `show` that waits tells by its exit code how the message has ended. Those codes differ from that of an
 //! error, so a script can tell a failed job from a server that is down.
@@ -6,16 +6,14 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use bbq_client::{CancelResult, Cancellation, Client, DropReason, JobState, MessageStatus, Page};
+use bbq_client::{CancelResult, Cancellation, Client, DropReason, JobState, MessageStatus};
 use bbq_types::notation::duration;
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Map, Value};
 
-use crate::argument::integer;
 use crate::connection::with_client;
 use crate::global_args::GlobalArgs;
-use crate::inspect::{collect_pages, preview, summary};
-use crate::output::Column::{self, Number, Text};
+use crate::inspect::{preview, summary};
 use crate::output::{Output, escape, escape_lines, print_stderr};
 use crate::record::{
     bytes_json, enum_name, field_line, format_duration, format_timestamp, json_object, message_json,
@@ -26,16 +24,6 @@ use crate::record::{
 const EXIT_NOT_SUCCEEDED: i32 = 4;
 /// The exit code if the awaited message is unfinished at the timeout.
 const EXIT_UNFINISHED: i32 = 5;
-
-const OUTCOME_COLUMNS: [Column; 7] = [
-    Text("KIND"),
-    Text("ID"),
-    Text("STATE"),
-    Number("SEQUENCE"),
-    Number("ATTEMPTS"),
-    Text("FINISHED"),
-    Text("LAST ERROR"),
-];
 
 #[derive(Debug, Subcommand)]
 pub enum JobCommand {
@@ -74,16 +62,6 @@ pub struct ShowArgs {
     #[arg(long, value_name = "DURATION", requires = "waiting", value_parser = duration,
         allow_hyphen_values = true)]
     timeout: Option<Duration>,
-}
-
-#[derive(Debug, Args)]
-pub struct Outcomes {
-    /// The queue
-    queue: String,
-    /// The maximum number of outcomes to show
-    #[arg(long, value_name = "COUNT", default_value_t = 20,
-        value_parser = integer::<u32>(1..=u32::MAX.into()), allow_negative_numbers = true)]
-    count: u32,
 }
 
 impl JobCommand {
@@ -186,36 +164,6 @@ async fn cancel(client: &Client, queue: &str, id: &str, global: &GlobalArgs) -> 
     output.print_result(format_args!("message {} {text}", escape(id)), &json.into())
 }
 
-impl Outcomes {
-    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
-        with_client(global, async |client| {
-            let fetch_page = async |page| client.list_outcomes(&self.queue, page).await;
-            let Page { items, next_page_token } =
-                collect_pages(self.count, String::new(), fetch_page).await?;
-            let rows: Vec<_> = items.iter().map(|it| (outcome_cells(it), status_json(it).into())).collect();
-            let hint = "no outcomes; only messages that are published with an id have one";
-            Output::new(global).print_table(OUTCOME_COLUMNS, &rows, hint)?;
-            if !next_page_token.is_empty() {
-                print_stderr("there may be more: raise --count");
-            }
-            Ok(())
-        })
-        .await
-    }
-}
-
-fn outcome_cells(status: &MessageStatus) -> [String; 7] {
-    [
-        status.kind.clone(),
-        status.id.clone(),
-        state_text(status),
-        status.sequence.to_string(),
-        status.attempts.to_string(),
-        format_timestamp(status.finished_at).unwrap_or_default(),
-        summary(&status.last_error),
-    ]
-}
-
 fn state_name(status: &MessageStatus) -> String {
     enum_name(status.state().as_str_name(), "JOB_STATE_")
 }
@@ -226,7 +174,7 @@ fn drop_reason_name(status: &MessageStatus) -> Option<String> {
 }
 
 /// The state for a person, such as `dropped (purged)`.
-fn state_text(status: &MessageStatus) -> String {
+pub(super) fn state_text(status: &MessageStatus) -> String {
     let state = state_name(status);
     match drop_reason_name(status) {
         None if status.cancel_requested => format!("{state} (cancel requested)"),
@@ -260,7 +208,7 @@ fn status_fields(status: &MessageStatus) -> [(&'static str, Value); 15] {
     ]
 }
 
-fn status_json(status: &MessageStatus) -> Map<String, Value> {
+pub(super) fn status_json(status: &MessageStatus) -> Map<String, Value> {
     json_object(status_fields(status))
 }
 

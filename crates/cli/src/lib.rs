@@ -22,6 +22,8 @@ mod inspect;
 mod job;
 mod layout;
 mod message;
+mod numbers;
+mod outcomes;
 pub mod output;
 mod poller;
 mod printer;
@@ -89,7 +91,7 @@ pub enum ClientCommand {
     /// Show a queue's failed messages grouped by error, and retry or delete them
     Failures(failures::Failures),
     /// Show how a queue's messages with an id have ended, newest first
-    Outcomes(job::Outcomes),
+    Outcomes(outcomes::Outcomes),
     /// Explain why a message or a whole queue is not being delivered, or where a topic routes a message
     Explain(message::Explain),
     /// Show, await or cancel a message by its id; delete or promote messages

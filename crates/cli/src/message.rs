@@ -13,11 +13,10 @@ use crate::deletion::Consent;
 use crate::failures::warn_of_hidden_dead_letters;
 use crate::global_args::GlobalArgs;
 use crate::job::JobCommand;
+use crate::numbers::{self, check_unambiguous};
 use crate::output::{Output, escape, escape_lines, print_stderr};
 use crate::record::{count_with_noun, json_object};
-use crate::selector::{
-    Action, SelectorArgs, check_unambiguous, hint_at_near_matches, warn_of_earlier_dead_letters,
-};
+use crate::selector::{Action, SelectorArgs, hint_at_near_matches, warn_of_earlier_dead_letters};
 
 #[derive(Debug, Args)]
 pub struct Explain {
@@ -120,6 +119,7 @@ impl SelectionCommand {
         let selector = selector.to_proto()?;
         check_unambiguous(&selector, &queue, command)?;
         with_client(global, async |client| {
+            let selector = numbers::resolve(&client, &queue, selector.clone()).await?;
             if selector.failed {
                 warn_of_hidden_dead_letters(&client, &queue).await;
             }

@@ -18,6 +18,7 @@ use crate::argument::integer;
 use crate::connection::with_client;
 use crate::failures::{peek_first, warn_of_hidden_dead_letters};
 use crate::global_args::GlobalArgs;
+use crate::numbers;
 use crate::output::{Output, print_stderr};
 use crate::record::{count_with_noun, count_with_verb};
 use crate::selector::{Action, SelectorArgs, Totals, may_match};
@@ -61,6 +62,7 @@ impl Redrive {
             if names_source {
                 selector.source_queue.clone_from(&self.queue);
             }
+            let selector = numbers::resolve(&client, &self.queue, selector.clone()).await?;
             let moved = self.redrive(&client, global, &queue, &selector).await;
             if names_source && !matches!(moved, Ok(1..)) {
                 self.check_former_dead_letter_queue(&client).await?;

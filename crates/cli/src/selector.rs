@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use bbq_client::proto::{self, MessageSelector, SkipReason};
 use bbq_client::{Client, Error, PageRequest};
 use bbq_types::QueueName;
@@ -23,8 +23,8 @@ use crate::record::count_with_verb;
 #[derive(Debug, Args)]
 #[group(id = "selector", multiple = true)]
 pub(super) struct SelectorArgs {
-    /// Only the messages with these sequence numbers in the queue or, if it is also the --source, in its
-    /// dead-letter queue
+    /// Only the messages that have these sequence numbers in the queue, or had them before they became dead
+    /// letters
     #[arg(value_name = "MESSAGE", value_parser = integer::<u64>(1..=u64::MAX))]
     messages: Vec<u64>,
     /// Only messages in this state. A dead letter that has moved is `dead` only with --failed or --source on the
@@ -40,6 +40,15 @@ pub(super) struct SelectorArgs {
     /// Only messages of exactly this kind
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     kind: Option<String>,
+    /// Only messages with exactly this id
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    id: Option<String>,
+    /// Only messages with exactly this fairness key
+    #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
+    fairness_key: Option<String>,
+    /// Only messages with exactly this ordering key
+    #[arg(long, visible_alias = "key", value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
+    ordering_key: Option<String>,
     /// Only this group of `bbq failures`, which then shows workers and stack traces. Other commands need
     /// --failed to select both its retries and its dead letters
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
@@ -83,19 +92,12 @@ impl SelectorArgs {
             search: self.search.clone().unwrap_or_default(),
             source_queue: self.source.clone().unwrap_or_default(),
             failed: self.failed,
+            id: self.id.clone().unwrap_or_default(),
+            fairness_key: self.fairness_key.clone().unwrap_or_default(),
+            ordering_key: self.ordering_key.clone().unwrap_or_default(),
+            source_sequences: Vec::new(),
         })
     }
-}
-
-/// Refuses sequence numbers among failed messages, which come from two queues that each number their own.
-/// `command` is the one that takes the numbers of `queue` itself.
-pub(super) fn check_unambiguous(selector: &MessageSelector, queue: &str, command: &str) -> Result<()> {
-    ensure!(
-        !selector.failed || selector.sequences.is_empty() || !selector.source_queue.is_empty(),
-        "a number can name a message in {queue} or in its dead-letter queue; for one that `bbq peek {queue}` \
-         lists, use `bbq {command} {queue} NUMBER`, and for one that has moved, add `--source {queue}`"
-    );
-    Ok(())
 }
 
 /// Mentions the dead letters that went to the default dead-letter queue before `queue` named another, if

@@ -10,15 +10,16 @@ use std::collections::BTreeSet;
 
 use bbq_broker::{
     BrokerError, ClockView, MessageState, Page, PageRequest, PeekedMessage, QueueView, attribute,
-    dead_letter_source,
+    dead_letter_attribute, dead_letter_source,
 };
-use bbq_types::{Attributes, QueueName, QueueOrigin, QueueRecord, Sequence};
+use bbq_types::{Attributes, Content, QueueName, QueueOrigin, QueueRecord, Sequence};
 use prost::Message as _;
 use tonic::{Code, Status};
 
 use super::failures::{self, Place};
 use crate::service::caller::{Caller, Permission};
 use crate::service::status::InvalidField;
+use crate::service::validate::{ID_BYTES_MAX, ORDERING_KEY_MAX, SEARCH_BYTES_MAX};
 use crate::service::{Services, audit, proto, validate};
 
 /// The most messages that one call scans, and their greatest size.
@@ -27,7 +28,6 @@ const SCAN_BYTES_MAX: usize = 64 << 20;
 /// The most messages that one request to the broker changes, and their greatest size.
 pub(super) const STEP_MESSAGES_MAX: usize = 256;
 pub(super) const STEP_BYTES_MAX: usize = 1 << 20;
-const SEARCH_BYTES_MAX: usize = 256;
 
 /// A validated `MessageSelector`. The default matches every message.
 #[derive(Default, PartialEq)]
@@ -41,6 +41,10 @@ pub(super) struct Selector {
     pub(super) search: String,
     pub(super) source: Option<QueueName>,
     pub(super) failed: bool,
+    pub(super) fairness_key: String,
+    pub(super) ordering_key: String,
+    pub(super) id: String,
+    pub(super) source_sequences: BTreeSet<u64>,
 }
 
 impl Selector {
@@ -62,6 +66,16 @@ impl Selector {
         if !wire.sequences.is_empty() {
             validate::item_count("selector.sequences", wire.sequences.len(), sequences_max)?;
         }
+        if !wire.source_sequences.is_empty() {
+            validate::item_count("selector.source_sequences", wire.source_sequences.len(), sequences_max)?;
+            if source.is_none() {
+                let problem = "needs selector.source_queue, because each queue has its own numbers";
+                return Err(InvalidField::new("selector.source_sequences", problem));
+            }
+        }
+        validate::max_len("selector.fairness_key", &wire.fairness_key, ORDERING_KEY_MAX)?;
+        validate::max_len("selector.ordering_key", &wire.ordering_key, ORDERING_KEY_MAX)?;
+        validate::max_len("selector.id", &wire.id, ID_BYTES_MAX)?;
         validate::kind("selector.kind", &wire.kind)?;
         validate::max_len("selector.group_id", &wire.group_id, SEARCH_BYTES_MAX)?;
         validate::max_len("selector.search", &wire.search, SEARCH_BYTES_MAX)?;
@@ -74,6 +88,10 @@ impl Selector {
             search: wire.search.to_ascii_lowercase(),
             source,
             failed: wire.failed,
+            fairness_key: wire.fairness_key,
+            ordering_key: wire.ordering_key,
+            id: wire.id,
+            source_sequences: wire.source_sequences.into_iter().collect(),
         })
     }
 
@@ -90,7 +108,25 @@ impl Selector {
             && (self.source.is_none() || self.source == source_of(peeked, queue))
             && (self.kind.is_empty() || self.kind == content.id_and_kind().1)
             && self.attributes.iter().all(|(key, value)| attribute(&message, key).as_ref() == Some(value))
+            && (self.id.is_empty() || self.id == content.id_and_kind().0)
+            && (self.source_sequences.is_empty() || self.has_source_sequence_of(content))
+            && self.matches_keys(content)
             && self.matches_text(peeked, place, clock)
+    }
+
+    fn has_source_sequence_of(&self, content: &Content) -> bool {
+        let sequence = dead_letter_attribute(content, "sequence").and_then(|text| text.parse().ok());
+        sequence.is_some_and(|sequence| self.source_sequences.contains(&sequence))
+    }
+
+    /// Compares the keys' text. The envelope has only their hashes.
+    fn matches_keys(&self, content: &Content) -> bool {
+        if self.fairness_key.is_empty() && self.ordering_key.is_empty() {
+            return true;
+        }
+        let message = proto::Message::decode(content.message()).unwrap_or_default();
+        (self.fairness_key.is_empty() || self.fairness_key == message.fairness_key)
+            && (self.ordering_key.is_empty() || self.ordering_key == message.ordering_key)
     }
 
     /// Whether every message at `place` counts as dead, whatever its state in the queue that holds it.

@@ -1,4 +1,4 @@
-//! Messages with an id: `GetMessage`, `CancelMessage`, `ListOutcomes`, and the results and progress of workers.
+//! Messages with an id: `GetMessage`, `CancelMessage`, and the results and progress of workers.
 //!
 //! Invariant: calls that wait leave room for the other calls of their token and their connection. A call that
 //! finds no room answers at once, and says when to ask again.
@@ -7,8 +7,7 @@ use std::collections::HashMap;
 
 use bbq_api::is_server_attribute;
 use bbq_broker::{
-    Cancellation, ClockView, JobRef, JobState, JobStatus, LogKey, PageRequest, Results, Settlement, WaitFor,
-    dead_letter_attribute,
+    Cancellation, ClockView, JobRef, JobState, JobStatus, Results, Settlement, WaitFor, dead_letter_attribute,
 };
 use bbq_types::{
     AckResult, Content, Millis, OutcomeKind, PROGRESS_BYTES_MAX, QueueName, RESULT_BYTES_MAX, Receipt,
@@ -21,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::service::caller::{Caller, Permission};
 use crate::service::status::InvalidField;
-use crate::service::validate::{self, ID_BYTES_MAX, PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use crate::service::validate::{self, ID_BYTES_MAX, PAGE_BYTES_MAX};
 use crate::service::{Services, audit, digest, proto, wire};
 
 /// How long a call that could not wait should pause.
@@ -199,35 +198,6 @@ impl Services {
             status: Some(status_to_proto(status, self.broker.clock())),
         })
     }
-
-    pub(in crate::service) async fn list_recent_outcomes(
-        mut self,
-        caller: &Caller,
-        request: proto::ListOutcomesRequest,
-    ) -> Result<proto::ListOutcomesResponse, Status> {
-        let queue = validate::queue_name("queue", &request.queue)?;
-        self.authorize(caller, &[Permission::Manage], &queue)?;
-        let count =
-            validate::bounded("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)? as usize;
-        let from = match request.page_token.as_str() {
-            "" => LogKey::END,
-            token => LogKey(u128::from_str_radix(token, 16).map_err(|_| {
-                InvalidField::new(
-                    "page_token",
-                    "is not a next_page_token of this call; leave it empty for the first page",
-                )
-            })?),
-        };
-        let page = self.broker.outcomes(queue, PageRequest { from, count }).await?;
-        Ok(proto::ListOutcomesResponse {
-            outcomes: page
-                .items
-                .into_iter()
-                .map(|status| status_to_proto(status, self.broker.clock()))
-                .collect(),
-            next_page_token: page.next.map_or_default(|next| format!("{:x}", next.0)),
-        })
-    }
 }
 
 fn is_publisher(caller: &Caller, status: &JobStatus) -> bool {
@@ -249,7 +219,7 @@ fn visible_message(caller: &Caller, job: &JobRef, content: &Content) -> Option<p
     Some(message)
 }
 
-fn status_to_proto(status: JobStatus, clock: &ClockView) -> proto::MessageStatus {
+pub(super) fn status_to_proto(status: JobStatus, clock: &ClockView) -> proto::MessageStatus {
     let JobStatus {
         id,
         kind,
@@ -302,7 +272,7 @@ fn status_to_proto(status: JobStatus, clock: &ClockView) -> proto::MessageStatus
     proto::MessageStatus { version: xxh3_64(&status.encode_to_vec()).max(1), ..status }
 }
 
-fn final_state(kind: OutcomeKind) -> (proto::JobState, proto::DropReason) {
+pub(super) fn final_state(kind: OutcomeKind) -> (proto::JobState, proto::DropReason) {
     match kind {
         OutcomeKind::Acked => (proto::JobState::Succeeded, proto::DropReason::Unspecified),
         OutcomeKind::DeadLettered | OutcomeKind::Discarded => {

@@ -7,6 +7,7 @@
 mod ack;
 mod heartbeat;
 pub(super) mod jobs;
+mod outcomes;
 mod publish;
 mod subscribe;
 mod transact;

@@ -13,5 +13,6 @@ mod jobs;
 mod output;
 mod printing;
 mod publishing;
+mod selection;
 mod terminal;
 mod user_errors;

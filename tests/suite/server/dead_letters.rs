@@ -306,7 +306,7 @@ async fn a_redrive_finds_the_dead_letters_of_a_queue_and_leaves_other_messages_a
     let moved = server.run(&["redrive", "jobs", "--json"]).await.json();
     assert_eq!(moved, [json!({"queue": "dead", "moved": 2, "skipped": 0})]);
     assert_eq!((queue_stats(&client, "jobs").await.ready, queue_stats(&client, "dead").await.ready), (2, 3));
-    assert_eq!(server.run(&["redrive", "plain", "2"]).await.ok(), "1 message moved out of plain.dead\n");
+    assert_eq!(server.run(&["redrive", "plain", "5"]).await.ok(), "1 message moved out of plain.dead\n");
     assert_eq!(server.run(&["redrive", "plain.dead"]).await.ok(), "3 messages moved out of plain.dead\n");
     assert_eq!(queue_stats(&client, "plain").await.ready, 4);
 }

@@ -60,7 +60,9 @@ impl LogKey {
     /// After every outcome.
     pub const END: Self = Self(u128::MAX);
 
-    pub(super) fn new(at: Timestamp, sequence: Sequence) -> Self {
+    /// The position of the outcome of message `sequence`, which has finished at `at`.
+    #[must_use]
+    pub fn new(at: Timestamp, sequence: Sequence) -> Self {
         Self(u128::from(at.0) << 72 | u128::from(sequence.0) << 8)
     }
 

@@ -1307,9 +1307,18 @@ type MessageSelector struct {
 	SourceQueue string `protobuf:"bytes,7,opt,name=source_queue,json=sourceQueue,proto3" json:"source_queue,omitempty"`
 	// Matches only messages that have failed and are not leased. Without `sequences`, the scan continues with the
 	// queue's dead letters in the dead-letter queue, if the caller may manage the dead-letter queue.
-	Failed        bool `protobuf:"varint,8,opt,name=failed,proto3" json:"failed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Failed bool `protobuf:"varint,8,opt,name=failed,proto3" json:"failed,omitempty"`
+	// Matches only messages with exactly this `Message.fairness_key`.
+	FairnessKey string `protobuf:"bytes,9,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	// Matches only messages with exactly this `Message.ordering_key`.
+	OrderingKey string `protobuf:"bytes,10,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
+	// Matches only messages with exactly this `Message.id`. Several dead letters can have the same ID.
+	Id string `protobuf:"bytes,11,opt,name=id,proto3" json:"id,omitempty"`
+	// Matches only dead letters with one of these values of `DeadLetter.source_sequence`, which are the numbers in a
+	// worker's log. At most `ServerLimits.batch_items`. Needs `source_queue`.
+	SourceSequences []uint64 `protobuf:"varint,12,rep,packed,name=source_sequences,json=sourceSequences,proto3" json:"source_sequences,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *MessageSelector) Reset() {
@@ -1396,6 +1405,34 @@ func (x *MessageSelector) GetFailed() bool {
 		return x.Failed
 	}
 	return false
+}
+
+func (x *MessageSelector) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
+	}
+	return ""
+}
+
+func (x *MessageSelector) GetOrderingKey() string {
+	if x != nil {
+		return x.OrderingKey
+	}
+	return ""
+}
+
+func (x *MessageSelector) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *MessageSelector) GetSourceSequences() []uint64 {
+	if x != nil {
+		return x.SourceSequences
+	}
+	return nil
 }
 
 type PeekMessagesRequest struct {
@@ -4894,7 +4931,18 @@ type ListOutcomesRequest struct {
 	// The maximum number of results: at most 1,000. 0 means 100. A page may be short without being the last.
 	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// `next_page_token` from the previous response; empty for the first page.
-	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Lists only outcomes with exactly this `Message.kind`. Empty matches all.
+	Kind string `protobuf:"bytes,4,opt,name=kind,proto3" json:"kind,omitempty"`
+	// Lists only outcomes in this state, which must be a final one. Unset matches all.
+	State JobState `protobuf:"varint,5,opt,name=state,proto3,enum=bbq.v1.JobState" json:"state,omitempty"`
+	// Lists only outcomes whose ID or last error contains this text, ignoring the case of ASCII letters. At most 256
+	// bytes.
+	Search string `protobuf:"bytes,6,opt,name=search,proto3" json:"search,omitempty"`
+	// Lists only messages that finished at or after this time.
+	Since *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=since,proto3" json:"since,omitempty"`
+	// Lists only messages that finished before this time.
+	Until         *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=until,proto3" json:"until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4950,6 +4998,41 @@ func (x *ListOutcomesRequest) GetPageToken() string {
 	return ""
 }
 
+func (x *ListOutcomesRequest) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *ListOutcomesRequest) GetState() JobState {
+	if x != nil {
+		return x.State
+	}
+	return JobState_JOB_STATE_UNSPECIFIED
+}
+
+func (x *ListOutcomesRequest) GetSearch() string {
+	if x != nil {
+		return x.Search
+	}
+	return ""
+}
+
+func (x *ListOutcomesRequest) GetSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Since
+	}
+	return nil
+}
+
+func (x *ListOutcomesRequest) GetUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Until
+	}
+	return nil
+}
+
 // Unstable: may change in a minor release before 1.0.
 type ListOutcomesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4958,6 +5041,9 @@ type ListOutcomesResponse struct {
 	Outcomes []*MessageStatus `protobuf:"bytes,1,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
 	// The `page_token` for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The number of outcomes between `since` and `until` that this call has examined. If `outcomes` is not empty and
+	// `scanned` is 0, the leader runs an older release, and has ignored the request's conditions.
+	Scanned       uint32 `protobuf:"varint,3,opt,name=scanned,proto3" json:"scanned,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5004,6 +5090,13 @@ func (x *ListOutcomesResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *ListOutcomesResponse) GetScanned() uint32 {
+	if x != nil {
+		return x.Scanned
+	}
+	return 0
 }
 
 // Unstable: may change in a minor release before 1.0.
@@ -6372,7 +6465,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x11PurgeQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\",\n" +
 	"\x12PurgeQueueResponse\x12\x16\n" +
-	"\x06purged\x18\x01 \x01(\x04R\x06purged\"\xe5\x02\n" +
+	"\x06purged\x18\x01 \x01(\x04R\x06purged\"\xe6\x03\n" +
 	"\x0fMessageSelector\x12\x1c\n" +
 	"\tsequences\x18\x01 \x03(\x04R\tsequences\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12G\n" +
@@ -6383,7 +6476,12 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\bgroup_id\x18\x05 \x01(\tR\agroupId\x12\x16\n" +
 	"\x06search\x18\x06 \x01(\tR\x06search\x12!\n" +
 	"\fsource_queue\x18\a \x01(\tR\vsourceQueue\x12\x16\n" +
-	"\x06failed\x18\b \x01(\bR\x06failed\x1a=\n" +
+	"\x06failed\x18\b \x01(\bR\x06failed\x12!\n" +
+	"\ffairness_key\x18\t \x01(\tR\vfairnessKey\x12!\n" +
+	"\fordering_key\x18\n" +
+	" \x01(\tR\vorderingKey\x12\x0e\n" +
+	"\x02id\x18\v \x01(\tR\x02id\x12)\n" +
+	"\x10source_sequences\x18\f \x03(\x04R\x0fsourceSequences\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9c\x01\n" +
@@ -6632,15 +6730,21 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"viaReceive\x12\x0e\n" +
 	"\x02id\x18\t \x01(\tR\x02id\x12\x12\n" +
 	"\x04kind\x18\n" +
-	" \x01(\tR\x04kind\"g\n" +
+	" \x01(\tR\x04kind\"\x9f\x02\n" +
 	"\x13ListOutcomesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"q\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\x12\x12\n" +
+	"\x04kind\x18\x04 \x01(\tR\x04kind\x12&\n" +
+	"\x05state\x18\x05 \x01(\x0e2\x10.bbq.v1.JobStateR\x05state\x12\x16\n" +
+	"\x06search\x18\x06 \x01(\tR\x06search\x120\n" +
+	"\x05since\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x120\n" +
+	"\x05until\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\x8b\x01\n" +
 	"\x14ListOutcomesResponse\x121\n" +
 	"\boutcomes\x18\x01 \x03(\v2\x15.bbq.v1.MessageStatusR\boutcomes\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"h\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
+	"\ascanned\x18\x03 \x01(\rR\ascanned\"h\n" +
 	"\x14ListConsumersRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
@@ -6970,8 +7074,9 @@ var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(*timestamppb.Timestamp)(nil),   // 105: google.protobuf.Timestamp
 	(*Message)(nil),                 // 106: bbq.v1.Message
 	(*durationpb.Duration)(nil),     // 107: google.protobuf.Duration
-	(*MessageStatus)(nil),           // 108: bbq.v1.MessageStatus
-	(*QueueStats)(nil),              // 109: bbq.v1.QueueStats
+	(JobState)(0),                   // 108: bbq.v1.JobState
+	(*MessageStatus)(nil),           // 109: bbq.v1.MessageStatus
+	(*QueueStats)(nil),              // 110: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	7,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
@@ -7042,100 +7147,103 @@ var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	76,  // 65: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
 	105, // 66: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
 	105, // 67: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	108, // 68: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
-	81,  // 69: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
-	105, // 70: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
-	20,  // 71: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
-	84,  // 72: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
-	85,  // 73: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
-	25,  // 74: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
-	105, // 75: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
-	101, // 76: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	4,   // 77: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
-	90,  // 78: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
-	107, // 79: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
-	105, // 80: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
-	107, // 81: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	105, // 82: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
-	93,  // 83: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	109, // 84: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
-	5,   // 85: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
-	8,   // 86: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
-	10,  // 87: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
-	12,  // 88: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
-	14,  // 89: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
-	16,  // 90: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
-	18,  // 91: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
-	21,  // 92: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
-	26,  // 93: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	28,  // 94: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
-	30,  // 95: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
-	35,  // 96: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
-	37,  // 97: bbq.v1.AdminService.UpdateTopic:input_type -> bbq.v1.UpdateTopicRequest
-	39,  // 98: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
-	41,  // 99: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
-	43,  // 100: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
-	45,  // 101: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
-	49,  // 102: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
-	51,  // 103: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
-	53,  // 104: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
-	55,  // 105: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
-	57,  // 106: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
-	59,  // 107: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
-	64,  // 108: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
-	66,  // 109: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
-	68,  // 110: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
-	70,  // 111: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	72,  // 112: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
-	74,  // 113: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
-	77,  // 114: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
-	79,  // 115: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
-	82,  // 116: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
-	86,  // 117: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
-	88,  // 118: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
-	91,  // 119: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
-	94,  // 120: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
-	6,   // 121: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
-	9,   // 122: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
-	11,  // 123: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
-	13,  // 124: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
-	15,  // 125: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
-	17,  // 126: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
-	19,  // 127: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
-	22,  // 128: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	27,  // 129: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	29,  // 130: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	31,  // 131: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	36,  // 132: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	38,  // 133: bbq.v1.AdminService.UpdateTopic:output_type -> bbq.v1.UpdateTopicResponse
-	40,  // 134: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	42,  // 135: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	44,  // 136: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	46,  // 137: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	50,  // 138: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
-	52,  // 139: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
-	54,  // 140: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
-	56,  // 141: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
-	58,  // 142: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
-	60,  // 143: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
-	65,  // 144: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	67,  // 145: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	69,  // 146: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	71,  // 147: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	73,  // 148: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
-	75,  // 149: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	78,  // 150: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
-	80,  // 151: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
-	83,  // 152: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
-	87,  // 153: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	89,  // 154: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
-	92,  // 155: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	95,  // 156: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
-	121, // [121:157] is the sub-list for method output_type
-	85,  // [85:121] is the sub-list for method input_type
-	85,  // [85:85] is the sub-list for extension type_name
-	85,  // [85:85] is the sub-list for extension extendee
-	0,   // [0:85] is the sub-list for field type_name
+	108, // 68: bbq.v1.ListOutcomesRequest.state:type_name -> bbq.v1.JobState
+	105, // 69: bbq.v1.ListOutcomesRequest.since:type_name -> google.protobuf.Timestamp
+	105, // 70: bbq.v1.ListOutcomesRequest.until:type_name -> google.protobuf.Timestamp
+	109, // 71: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
+	81,  // 72: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
+	105, // 73: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
+	20,  // 74: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
+	84,  // 75: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
+	85,  // 76: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
+	25,  // 77: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
+	105, // 78: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
+	101, // 79: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	4,   // 80: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
+	90,  // 81: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
+	107, // 82: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
+	105, // 83: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
+	107, // 84: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	105, // 85: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
+	93,  // 86: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
+	110, // 87: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
+	5,   // 88: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
+	8,   // 89: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
+	10,  // 90: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
+	12,  // 91: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
+	14,  // 92: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
+	16,  // 93: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
+	18,  // 94: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
+	21,  // 95: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
+	26,  // 96: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
+	28,  // 97: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
+	30,  // 98: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
+	35,  // 99: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
+	37,  // 100: bbq.v1.AdminService.UpdateTopic:input_type -> bbq.v1.UpdateTopicRequest
+	39,  // 101: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
+	41,  // 102: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
+	43,  // 103: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
+	45,  // 104: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
+	49,  // 105: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
+	51,  // 106: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
+	53,  // 107: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
+	55,  // 108: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
+	57,  // 109: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
+	59,  // 110: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
+	64,  // 111: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
+	66,  // 112: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
+	68,  // 113: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
+	70,  // 114: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
+	72,  // 115: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	74,  // 116: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
+	77,  // 117: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
+	79,  // 118: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
+	82,  // 119: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
+	86,  // 120: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
+	88,  // 121: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
+	91,  // 122: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
+	94,  // 123: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
+	6,   // 124: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
+	9,   // 125: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
+	11,  // 126: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
+	13,  // 127: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
+	15,  // 128: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
+	17,  // 129: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
+	19,  // 130: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
+	22,  // 131: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
+	27,  // 132: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	29,  // 133: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	31,  // 134: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	36,  // 135: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	38,  // 136: bbq.v1.AdminService.UpdateTopic:output_type -> bbq.v1.UpdateTopicResponse
+	40,  // 137: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	42,  // 138: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	44,  // 139: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	46,  // 140: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	50,  // 141: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
+	52,  // 142: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
+	54,  // 143: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
+	56,  // 144: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
+	58,  // 145: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
+	60,  // 146: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
+	65,  // 147: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	67,  // 148: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	69,  // 149: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	71,  // 150: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	73,  // 151: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	75,  // 152: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	78,  // 153: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
+	80,  // 154: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
+	83,  // 155: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
+	87,  // 156: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	89,  // 157: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
+	92,  // 158: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	95,  // 159: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
+	124, // [124:160] is the sub-list for method output_type
+	88,  // [88:124] is the sub-list for method input_type
+	88,  // [88:88] is the sub-list for extension type_name
+	88,  // [88:88] is the sub-list for extension extendee
+	0,   // [0:88] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_admin_service_proto_init() }

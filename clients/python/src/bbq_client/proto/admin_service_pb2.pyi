@@ -277,7 +277,7 @@ class PurgeQueueResponse(_message.Message):
     def __init__(self, purged: _Optional[int] = ...) -> None: ...
 
 class MessageSelector(_message.Message):
-    __slots__ = ("sequences", "state", "attributes", "kind", "group_id", "search", "source_queue", "failed")
+    __slots__ = ("sequences", "state", "attributes", "kind", "group_id", "search", "source_queue", "failed", "fairness_key", "ordering_key", "id", "source_sequences")
     class AttributesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -293,6 +293,10 @@ class MessageSelector(_message.Message):
     SEARCH_FIELD_NUMBER: _ClassVar[int]
     SOURCE_QUEUE_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
+    FAIRNESS_KEY_FIELD_NUMBER: _ClassVar[int]
+    ORDERING_KEY_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_SEQUENCES_FIELD_NUMBER: _ClassVar[int]
     sequences: _containers.RepeatedScalarFieldContainer[int]
     state: MessageState
     attributes: _containers.ScalarMap[str, str]
@@ -301,7 +305,11 @@ class MessageSelector(_message.Message):
     search: str
     source_queue: str
     failed: bool
-    def __init__(self, sequences: _Optional[_Iterable[int]] = ..., state: _Optional[_Union[MessageState, str]] = ..., attributes: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., group_id: _Optional[str] = ..., search: _Optional[str] = ..., source_queue: _Optional[str] = ..., failed: _Optional[bool] = ...) -> None: ...
+    fairness_key: str
+    ordering_key: str
+    id: str
+    source_sequences: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, sequences: _Optional[_Iterable[int]] = ..., state: _Optional[_Union[MessageState, str]] = ..., attributes: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., group_id: _Optional[str] = ..., search: _Optional[str] = ..., source_queue: _Optional[str] = ..., failed: _Optional[bool] = ..., fairness_key: _Optional[str] = ..., ordering_key: _Optional[str] = ..., id: _Optional[str] = ..., source_sequences: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PeekMessagesRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_size", "page_token")
@@ -851,22 +859,34 @@ class Lease(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., leased_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: _Optional[bool] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class ListOutcomesRequest(_message.Message):
-    __slots__ = ("queue", "page_size", "page_token")
+    __slots__ = ("queue", "page_size", "page_token", "kind", "state", "search", "since", "until")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    SEARCH_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_FIELD_NUMBER: _ClassVar[int]
     queue: str
     page_size: int
     page_token: str
-    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    kind: str
+    state: _message_pb2.JobState
+    search: str
+    since: _timestamp_pb2.Timestamp
+    until: _timestamp_pb2.Timestamp
+    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[_Union[_message_pb2.JobState, str]] = ..., search: _Optional[str] = ..., since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class ListOutcomesResponse(_message.Message):
-    __slots__ = ("outcomes", "next_page_token")
+    __slots__ = ("outcomes", "next_page_token", "scanned")
     OUTCOMES_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SCANNED_FIELD_NUMBER: _ClassVar[int]
     outcomes: _containers.RepeatedCompositeFieldContainer[_message_pb2.MessageStatus]
     next_page_token: str
-    def __init__(self, outcomes: _Optional[_Iterable[_Union[_message_pb2.MessageStatus, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+    scanned: int
+    def __init__(self, outcomes: _Optional[_Iterable[_Union[_message_pb2.MessageStatus, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., scanned: _Optional[int] = ...) -> None: ...
 
 class ListConsumersRequest(_message.Message):
     __slots__ = ("queue", "page_size", "page_token")

@@ -466,7 +466,8 @@ type AdminServiceClient interface {
 	//
 	// Unstable: may change in a minor release before 1.0.
 	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
-	// Lists the outcomes of a queue's finished messages that have an `id`, newest first.
+	// Lists the outcomes of a queue's finished messages that have an `id`, newest first. Each call examines at most
+	// 50,000 outcomes, so repeat the call until `next_page_token` is empty, even after a page without a match.
 	//
 	// Unstable: may change in a minor release before 1.0.
 	ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error)
@@ -625,7 +626,8 @@ type AdminServiceHandler interface {
 	//
 	// Unstable: may change in a minor release before 1.0.
 	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
-	// Lists the outcomes of a queue's finished messages that have an `id`, newest first.
+	// Lists the outcomes of a queue's finished messages that have an `id`, newest first. Each call examines at most
+	// 50,000 outcomes, so repeat the call until `next_page_token` is empty, even after a page without a match.
 	//
 	// Unstable: may change in a minor release before 1.0.
 	ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error)
