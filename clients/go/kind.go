@@ -4,7 +4,7 @@ package bbq
 //
 // Invariants:
 //   - A Kind is immutable and holds no client, so it can be a package variable.
-//   - An invalid option fails at the declaration or, if it depends on the queue, at the worker's start.
+//   - An invalid option fails at the declaration. limits.go fits the options to the queue.
 
 import (
 	"cmp"
@@ -20,8 +20,6 @@ import (
 	"unicode/utf8"
 
 	"connectrpc.com/connect/v2"
-
-	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
 const (
@@ -67,7 +65,8 @@ type KindOption interface {
 type Queue string
 
 // Attempts is how many attempts a kind's job gets, including the first and the crashes that the server counts.
-// The default, 0, means the queue's [MaxAttempts], which is also the upper limit.
+// The default, 0, means the queue's [MaxAttempts], which is also the upper limit. If the queue has a
+// [CircuitBreaker], the last attempt is repeated until another job of the kind has succeeded.
 type Attempts uint32
 
 // Timeout is the time from the start of a kind's handler to the deadline of its context. The default, 0, means
@@ -238,26 +237,6 @@ func (k kindConfig) checkHasQueue() error {
 	}
 	return &Error{Code: connect.CodeInvalidArgument, unprocessed: true, Message: fmt.Sprintf(
 		`the kind %q has no queue; pass NewKind one that no other application uses, such as bbq.Queue("shop")`, k.name)}
-}
-
-// checkQueue fails if the queue would overrule one of the kind's options.
-func (k kindConfig) checkQueue(settings *bbqv1.QueueSettings) error {
-	attemptsMax, timeoutMax := settings.GetMaxAttempts(), settings.GetProcessingTimeout().AsDuration()
-	var conflict string
-	switch {
-	case settings.GetDelivery() == bbqv1.DeliveryMode_DELIVERY_MODE_AT_MOST_ONCE:
-		conflict = "an at-most-once queue, which has no attempts, results or hooks"
-	case attemptsMax > 0 && k.attempts > attemptsMax:
-		conflict = fmt.Sprintf("%d attempts, but its queue's MaxAttempts is %d", k.attempts, attemptsMax)
-	case k.attempts > 0 && settings.GetCircuitBreaker() != nil:
-		conflict = "its own attempts, which an outage would use up despite its queue's circuit breaker"
-	case timeoutMax > 0 && k.timeout > timeoutMax:
-		conflict = fmt.Sprintf("a timeout of %v, but its queue's ProcessingTimeout is %v", k.timeout, timeoutMax)
-	default:
-		return nil
-	}
-	return &Error{Code: connect.CodeFailedPrecondition, unprocessed: true,
-		Message: fmt.Sprintf("the kind %q has %s; change the kind, or the queue %s", k.name, conflict, k.queue)}
 }
 
 // delayAfter returns the wait after a failed attempt, with the server's defaults. Jitter adds up to half.

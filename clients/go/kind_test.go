@@ -261,32 +261,66 @@ func TestARoutersWorkerServesAndCreatesTheQueuesOfItsKinds(t *testing.T) {
 	is(t, "the existing queue's attempts", found.GetQueue().GetSettings().GetMaxAttempts(), 3)
 }
 
-func TestAWorkerRefusesAQueueThatOverrulesItsKind(t *testing.T) {
+func TestAWorkerRefusesAnAtMostOnceQueue(t *testing.T) {
 	client := direct(t)
-	for _, of := range []struct {
-		setting  QueueSetting
-		option   KindOption
-		conflict string
-	}{
-		{MaxAttempts(2), Attempts(3), "MaxAttempts is 2"},
-		{CircuitBreaker{Failures: 1}, Attempts(1), "circuit breaker"},
-		{ProcessingTimeout(time.Second), Timeout(time.Minute), "ProcessingTimeout is 1s"},
-		{AtMostOnce, Attempts(0), "at-most-once"},
-		{MaxAttempts(2), Attempts(2), ""},
-		{MaxAttempts(0), Attempts(99), ""},
-		{CircuitBreaker{Failures: 1}, Timeout(time.Minute), ""},
-		{ProcessingTimeout(time.Second), Timeout(time.Second), ""},
-	} {
-		var router Router
-		NewKind[int]("a", Queue(newQueue(t, client, of.setting)), of.option).Register(&router, ignore)
-		if of.conflict == "" {
-			is(t, "the error", client.prepareQueues(t.Context(), &router), nil)
-			continue
+	var router Router
+	NewKind[int]("a", Queue(newQueue(t, client, AtMostOnce))).Register(&router, ignore)
+	err := client.WorkRouter(bounded(t), &router)
+	says(t, err, `"a"`, "at-most-once")
+	is(t, "the code", CodeOf(err), connect.CodeFailedPrecondition)
+}
+
+func TestAQueuesStricterLimitsApplyAndTheHookRunsAtItsLastAttempt(t *testing.T) {
+	logs, client, hooked := logged(t), direct(t), make(chan string, 9)
+	queue := newQueue(t, client, MaxAttempts(1), ProcessingTimeout(time.Minute))
+	kind := NewKind[int]("a", Queue(queue), Attempts(3), Timeout(time.Hour))
+	var router Router
+	kind.Register(&router, func(ctx context.Context, _ *Delivery, _ int) error {
+		deadline, _ := ctx.Deadline()
+		return fmt.Errorf("shortened: %v", time.Until(deadline) <= 55*time.Second)
+	}).OnFailure(func(_ context.Context, job *Delivery, _ *int, err error) error {
+		hooked <- fmt.Sprint(job.Attempt, " ", err)
+		return nil
+	})
+	must(kind.Enqueue(t.Context(), client, 1))
+	defer beginRouter(t, client, &router)()
+	is(t, "the hook's view", receive(t, hooked), "1 shortened: true")
+	is(t, "the warning about attempts", logs.lines("attempts=3 max_attempts=1"), 1)
+	is(t, "the warning about the timeout", logs.lines("timeout=55s processing_timeout=1m0s"), 1)
+}
+
+func TestWithACircuitBreakerAKindsAttemptsEndABadJobButNoJobOfAnOutage(t *testing.T) {
+	logged(t)
+	ctx, client := bounded(t), direct(t)
+	queue := newQueue(t, client, MaxAttempts(0), CircuitBreaker{Failures: 3})
+	kind := NewKind[string]("a", Queue(queue), Attempts(1), RetryBackoff{Initial: time.Millisecond, Multiplier: 1})
+	var router Router
+	var isUp atomic.Bool
+	var failures, hooks atomic.Int32
+	kind.Register(&router, func(_ context.Context, _ *Delivery, name string) error {
+		if isUp.Load() && name != "bad" {
+			return nil
 		}
-		err := client.WorkRouter(bounded(t), &router)
-		says(t, err, `"a"`, of.conflict)
-		is(t, "the code", CodeOf(err), connect.CodeFailedPrecondition)
+		failures.Add(1)
+		return errors.New("refused")
+	}).OnFailure(func(context.Context, *Delivery, *string, error) error { hooks.Add(1); return nil })
+	enqueue := func(name string) { must(kind.With(Message{ID: name}).Enqueue(ctx, client, name)) }
+	names := []string{"a", "b", "c", "d"}
+	for _, name := range names {
+		enqueue(name)
 	}
+	defer beginRouter(t, client, &router)()
+	until(t, "probes have failed", func() bool { return failures.Load() >= 7 || hooks.Load() > 0 })
+	isUp.Store(true)
+	for _, name := range names {
+		is(t, name, outcomeOf(t, client, queue, name).State, StateSucceeded)
+	}
+	enqueue("bad")
+	until(t, "the bad job is dead", func() bool {
+		enqueue("good")
+		return must(client.GetMessage(ctx, queue, "bad")).State == StateDead
+	})
+	is(t, "the hook's calls", hooks.Load(), 1)
 }
 
 func TestARoutersWorkerWaitsOutAnOutageThatOutlastsACall(t *testing.T) {

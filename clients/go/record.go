@@ -35,7 +35,7 @@ func outcomeAfter(job *Delivery, settled disposition) attemptOutcome {
 		return outcomeDead
 	case settled.action == bbqv1.NackAction_NACK_ACTION_SNOOZE:
 		return outcomeSnoozed
-	case settled.action == bbqv1.NackAction_NACK_ACTION_DEAD_LETTER || job.LastAttempt:
+	case settled.action == bbqv1.NackAction_NACK_ACTION_DEAD_LETTER || job.isQueuesLastAttempt:
 		return outcomeDead
 	}
 	return outcomeRetrying

@@ -99,8 +99,8 @@ func (r *Router) shouldLog(kind string) bool {
 //
 // It first waits for the server, and creates missing queues. A queue gets the longest [DeduplicationWindow] that its
 // kinds declare. If that changes nothing, the token needs only the permission consume. It fails with
-// FailedPrecondition if a kind's queue is [AtMostOnce], allows fewer attempts or less time than the kind, or has a
-// [CircuitBreaker] while the kind has [Attempts].
+// FailedPrecondition if a kind's queue is [AtMostOnce]. If a queue allows fewer attempts or less time than a kind,
+// the queue's limit applies, and the worker logs a warning.
 func (c *Client) WorkRouter(ctx context.Context, router *Router, options ...WorkOption) error {
 	if router == nil || len(router.runners) == 0 {
 		return errors.New("the router has no Kind, so it names no queue; call Kind.Register, " +
@@ -126,7 +126,7 @@ func (r *Router) adopting(handler Handler) Handler {
 	}
 }
 
-// prepareQueues checks each kind against its queue. It returns nil if the worker is stopped meanwhile.
+// prepareQueues fits each kind to its queue. It returns nil if the worker is stopped meanwhile.
 func (c *Client) prepareQueues(ctx context.Context, router *Router) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -150,9 +150,11 @@ func (c *Client) prepareQueues(ctx context.Context, router *Router) error {
 			}
 			settings[runner.queue] = found
 		}
-		if err := runner.checkQueue(settings[runner.queue]); err != nil {
+		limits, err := runner.fitTo(settings[runner.queue], c.telemetry.logger())
+		if err != nil {
 			return err
 		}
+		runner.limits.Store(limits)
 	}
 	return nil
 }

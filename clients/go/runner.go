@@ -14,6 +14,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -140,6 +141,8 @@ type runner struct {
 	grace time.Duration
 	// hook may be nil.
 	hook func(ctx context.Context, job *Delivery, failure error) error
+	// limits is nil unless [Client.WorkRouter] has read the settings of the kind's queue.
+	limits atomic.Pointer[queueLimits]
 
 	// mutex guards running, which has the deliveries whose handlers have not returned.
 	mutex   sync.Mutex
@@ -172,8 +175,23 @@ func (r *runner) isLastAttempt(job *Delivery) bool {
 	return r.attempts > 0 && job.Attempt >= r.attempts
 }
 
+// limitsFor returns the kind's own limits for a job of another queue than the kind's.
+func (r *runner) limitsFor(job *Delivery) queueLimits {
+	if limits := r.limits.Load(); limits != nil && job.Queue == r.queue {
+		return *limits
+	}
+	return queueLimits{timeout: r.timeout}
+}
+
+// hasFailedForGood reports whether a failure has used up the kind's attempts.
+func (r *runner) hasFailedForGood(job *Delivery) bool {
+	guard := r.limitsFor(job).guard
+	return r.isLastAttempt(job) && (guard == nil || guard.isFinal(job))
+}
+
 func (r *runner) hasCrashedForGood(job *Delivery) bool {
-	if r.attempts > 0 && job.Attempt > r.attempts {
+	// An outage can make a lease expire, which a worker cannot tell from a crash.
+	if r.attempts > 0 && job.Attempt > r.attempts && r.limitsFor(job).guard == nil {
 		// After a nack, a release that allows more attempts has asked for this one.
 		return job.previousAttempt != bbqv1.AttemptEnd_ATTEMPT_END_NACKED
 	}
@@ -198,10 +216,12 @@ func (r *runner) attempt(ctx context.Context, job *Delivery, handler func(contex
 		defer r.end(key, job)
 		return handler(ctx)
 	}
-	if r.timeout == 0 {
-		return run(ctx)
+	limits, startedAt := r.limitsFor(job), time.Now()
+	err := r.runWithTimeout(ctx, job, limits.timeout, run)
+	if err == nil && limits.guard != nil {
+		limits.guard.recordSuccess(job, startedAt)
 	}
-	return r.runWithTimeout(ctx, job, run)
+	return err
 }
 
 // begin records that a job runs. It reports false if an earlier attempt is in the way.
@@ -229,10 +249,15 @@ func (r *runner) end(key jobKey, job *Delivery) {
 }
 
 // runWithTimeout returns at the latest when the grace after the timeout ends. If the handler still runs then, the
-// delivery is marked as overdue.
-func (r *runner) runWithTimeout(ctx context.Context, job *Delivery, handler func(context.Context) error) error {
-	deadline := time.Now().Add(r.timeout)
-	ctx, cancel := context.WithDeadlineCause(ctx, deadline, &TimeoutError{Kind: r.name, Limit: r.timeout})
+// delivery is marked as overdue. A limit of 0 means none.
+func (r *runner) runWithTimeout(
+	ctx context.Context, job *Delivery, limit time.Duration, handler func(context.Context) error,
+) error {
+	if limit == 0 {
+		return handler(ctx)
+	}
+	deadline := time.Now().Add(limit)
+	ctx, cancel := context.WithDeadlineCause(ctx, deadline, &TimeoutError{Kind: r.name, Limit: limit})
 	defer cancel()
 	graceOver := time.NewTimer(time.Until(deadline.Add(r.grace)))
 	defer graceOver.Stop()
@@ -242,14 +267,14 @@ func (r *runner) runWithTimeout(ctx context.Context, job *Delivery, handler func
 		if time.Now().Before(deadline) {
 			return err
 		}
-		timeout := &TimeoutError{Kind: r.name, Limit: r.timeout}
+		timeout := &TimeoutError{Kind: r.name, Limit: limit}
 		if err != nil {
 			timeout.late = newReport(err)
 		}
 		return timeout
 	case <-graceOver.C:
 		job.overdue.Store(&result)
-		return &TimeoutError{Kind: r.name, Limit: r.timeout}
+		return &TimeoutError{Kind: r.name, Limit: limit}
 	}
 }
 
@@ -259,9 +284,9 @@ func (r *runner) fail(ctx context.Context, job *Delivery, failure error, nack di
 	if nack.action == bbqv1.NackAction_NACK_ACTION_SNOOZE || ctx.Err() != nil || job.Settled() || job.CancelRequested() {
 		return nack
 	}
-	isFinal := nack.action == bbqv1.NackAction_NACK_ACTION_DEAD_LETTER || r.isLastAttempt(job)
+	isFinal := nack.action == bbqv1.NackAction_NACK_ACTION_DEAD_LETTER || r.hasFailedForGood(job)
 	// A circuit breaker could repeat the queue's last attempt, but must not after the hook has called it final.
-	if r.hook != nil && (isFinal || job.LastAttempt) {
+	if r.hook != nil && (isFinal || job.isQueuesLastAttempt) {
 		r.runHook(ctx, job, failure)
 		isFinal = true
 	}

@@ -27,7 +27,9 @@ func init() {
 	testhook.Process = func(ctx context.Context, job, handler, middleware any) error {
 		wrapped, err := wrap(handler.(Handler), middleware.([]Middleware))
 		if err == nil {
-			process(ctx, job.(*Delivery), wrapped)
+			delivery := job.(*Delivery)
+			delivery.isQueuesLastAttempt = delivery.LastAttempt
+			process(ctx, delivery, wrapped)
 		}
 		return err
 	}

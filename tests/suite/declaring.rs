@@ -1,6 +1,8 @@
 //! Kinds, queues and schedules that a Rust program declares at its start, against the real server.
 
 use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bbq_client::proto::{Grant, Permission};
@@ -113,33 +115,76 @@ async fn a_worker_creates_and_serves_every_declared_queue() {
 }
 
 #[tokio::test]
-async fn a_worker_refuses_a_queue_that_would_overrule_a_kind() {
+async fn a_worker_refuses_an_at_most_once_queue_and_a_router_without_kinds() {
     let server = server().await;
     let client = server.client();
-    client.ensure_queue("strict").max_attempts(3).processing_timeout(60 * SECOND).await.unwrap();
-    client.ensure_queue("breaker").circuit_breaker(CircuitBreaker::new(5)).await.unwrap();
-    client.ensure_queue("once").delivery(DeliveryMode::AtMostOnce).await.unwrap();
-    client.ensure_queue("endless").max_attempts(0).await.unwrap();
-    for (kind, expected) in [
-        (DOUBLE.queue("strict").attempts(4), "max_attempts is 3"),
-        (DOUBLE.queue("strict").timeout(61 * SECOND), "processing_timeout is 60s"),
-        (DOUBLE.queue("breaker").attempts(1), "circuit breaker"),
-        (DOUBLE.queue("once"), "at-most-once"),
-    ] {
-        kind.enqueue(client, &1).await.unwrap();
-        let result = work_once(Router::new().handle(kind, double), client).await;
-        let Err(Error::FailedPrecondition(details)) = result else { panic!("{kind:?}: {result:?}") };
-        assert!(details.message.contains(expected), "{details:?}");
-    }
-    for kind in [
-        DOUBLE.queue("strict").attempts(3).timeout(60 * SECOND),
-        DOUBLE.queue("breaker"),
-        DOUBLE.queue("endless").attempts(1000).timeout(Duration::MAX),
-    ] {
-        kind.enqueue(client, &1).await.unwrap();
-        work_once(Router::new().handle(kind, double), client).await.unwrap();
-    }
+    client.ensure_queue("tasks").delivery(DeliveryMode::AtMostOnce).await.unwrap();
+    let result = work_once(Router::new().handle(DOUBLE, double), client).await;
+    let Err(Error::FailedPrecondition(details)) = result else { panic!("{result:?}") };
+    assert!(details.message.contains("at-most-once"), "{details:?}");
     assert!(matches!(work_once(Router::new(), client).await, Err(Error::InvalidArgument(_))));
+}
+
+#[tokio::test]
+async fn a_queues_stricter_limits_apply_and_the_hook_runs_at_its_last_attempt() {
+    let server = server().await;
+    let client = server.client();
+    client.ensure_queue("tasks").max_attempts(1).processing_timeout(60 * SECOND).await.unwrap();
+    let kind = DOUBLE.attempts(3).timeout(Duration::MAX);
+    kind.enqueue(client, &1).await.unwrap();
+    let (sender, mut calls) = mpsc::unbounded_channel();
+    // Only the worker's clock moves, so the server keeps the lease.
+    let slow = async |_, _| {
+        tokio::time::pause();
+        let _resume = Resume;
+        tokio::time::advance(56 * SECOND).await;
+        Ok::<_, Permanent>(())
+    };
+    let router = Router::new().handle(kind, slow).on_failure(kind, move |job: Delivery, _, error| {
+        std::future::ready(sender.send(format!("{} {error}", job.attempt())))
+    });
+    router.work(client).until(pending()).stop_after(1).await.unwrap();
+    assert_eq!(calls.try_recv().unwrap(), r#"1 the kind "double" exceeded its timeout of 55s"#);
+}
+
+/// Resumes tokio's clock when it is dropped.
+struct Resume;
+
+impl Drop for Resume {
+    fn drop(&mut self) {
+        tokio::time::resume();
+    }
+}
+
+#[tokio::test]
+async fn with_a_circuit_breaker_a_kinds_attempts_end_a_bad_job_but_no_job_of_an_outage() {
+    let server = server().await;
+    let client = server.client();
+    client.ensure_queue("tasks").max_attempts(0).circuit_breaker(CircuitBreaker::new(3)).await.unwrap();
+    let kind = DOUBLE.attempts(1).backoff(SECOND / 100, 1.0, SECOND / 100);
+    let ids = ["a", "b", "c", "d"];
+    for id in ids {
+        kind.enqueue(client, &1).id(id).await.unwrap();
+    }
+    let runs = Arc::new(AtomicU32::new(0));
+    let router = Router::new().handle(kind, move |_, number| {
+        let is_outage = runs.fetch_add(1, Ordering::Relaxed) < 7;
+        std::future::ready(if is_outage || number < 0 { Err("refused") } else { Ok(()) })
+    });
+    let scenario = async {
+        for id in ids {
+            client.wait_for_message("tasks", id, 60 * SECOND).await.unwrap();
+            assert_eq!(client.get_message("tasks", id).await.unwrap().state(), JobState::Succeeded);
+        }
+        kind.enqueue(client, &-1).id("bad").await.unwrap();
+        while client.get_message("tasks", "bad").await.unwrap().state() != JobState::Dead {
+            kind.enqueue(client, &1).await.unwrap();
+        }
+    };
+    tokio::select! {
+        result = router.work(client).until(pending()).into_future() => panic!("{result:?}"),
+        () = within("the scenario", scenario) => {}
+    }
 }
 
 #[tokio::test(start_paused = true)]

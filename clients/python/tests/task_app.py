@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 
-from bbq_client import JobContext, Permanent, Snooze, Tasks, current_job
+from bbq_client import JobContext, Permanent, RetryBackoff, Snooze, Tasks, current_job
 from bbq_client.tasks import _processes, _runner
 
 # Longer than any wait of a test, in seconds. It bounds the life of what a failed test leaves behind.
@@ -88,6 +88,12 @@ def raises(*errors: str) -> str:
     if runs <= len(errors):
         raise known[errors[runs - 1]]
     return "done"
+
+
+@tasks.task(attempts=1, backoff=RetryBackoff(0.01, 1), timeout=3600, on_failure=note_failure)
+def calls_service(name: str) -> None:
+    """Fails until the test has created a file of this name."""
+    Path(name).read_bytes()
 
 
 @tasks.task(backoff=0, on_failure=broken_hook)

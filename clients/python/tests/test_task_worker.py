@@ -625,22 +625,38 @@ def test_sigterm_to_every_process_lets_the_running_job_finish(worker: Worker, mo
     assert has_ended(pid)
 
 
-@pytest.mark.parametrize(
-    ("settings", "error"),
-    [
-        ({"max_attempts": 3}, "task hangs has 4 attempts, but its queue's max_attempts is 3"),
-        ({"processing_timeout": 5}, "its queue's processing_timeout is 5 s"),
-        ({"circuit_breaker": CircuitBreaker(5)}, "circuit breaker"),
-        ({"delivery": "at_most_once"}, "is at-most-once"),
-    ],
-)
-def test_options_that_the_queue_cannot_honour_fail_the_start(
-    worker: Worker, settings: dict[str, Any], error: str
-) -> None:
-    worker.start(**settings)
+def test_an_at_most_once_queue_fails_the_start(worker: Worker) -> None:
+    worker.start(delivery="at_most_once")
     assert worker.process.wait(TIMEOUT) == 1
-    assert error in worker.log.read_text()
+    assert "is at-most-once" in worker.log.read_text()
     assert "Traceback" not in worker.log.read_text()
+
+
+@in_both_modes
+def test_the_stricter_limits_of_a_queue_apply_and_the_hook_runs_at_its_last_attempt(
+    worker: Worker, mode: str
+) -> None:
+    worker.start(mode, "1", max_attempts=2, processing_timeout=60)
+    job = worker.enqueue(app.raises, "os", "os")
+    error_of(job)
+    assert worker.events(job) == ["attempt 1", "attempt 2", "hook OSError ['os', 'os']"]
+    assert "task raises has 3 attempts, but its queue's max_attempts is 2" in worker.log.read_text()
+    assert "task calls_service times out after 55 s" in worker.log.read_text()
+
+
+@in_both_modes
+def test_with_a_circuit_breaker_the_attempts_end_a_bad_job_but_no_job_of_an_outage(
+    worker: Worker, mode: str, tmp_path: Path
+) -> None:
+    worker.start(mode, "1", max_attempts=0, circuit_breaker=CircuitBreaker(3))
+    jobs = [worker.enqueue(app.calls_service, "up") for _ in range(4)]
+    until(lambda: sum(len(worker.events(job)) for job in jobs) >= 7)
+    (tmp_path / "up").touch()
+    for job in jobs:
+        job.result(TIMEOUT)
+    bad = worker.enqueue(app.calls_service, "never")
+    until(lambda: worker.enqueue(app.calls_service, "up") and bad.status().state == "dead")
+    assert [event for event in worker.events(bad) if "hook" in event] == ["hook FileNotFoundError ['never']"]
 
 
 def test_syncing_the_schedules_exits_and_runs_no_job(server: EphemeralServer, tmp_path: Path) -> None:

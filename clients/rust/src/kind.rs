@@ -1,12 +1,11 @@
 //! [`Kind`]: a type of job, which the code that enqueues and the worker share.
 //!
-//! Invariant: an invalid option fails at the declaration or, if it depends on the queue, at the worker's start.
+//! Invariant: an invalid option fails at the declaration. The module `limits` fits the options to the queue.
 
 use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
 
-use crate::proto::{DeliveryMode, QueueSettings};
 use crate::{CallError, Error};
 
 /// The server's limit on a message's kind.
@@ -86,7 +85,8 @@ impl<A> Kind<A> {
     }
 
     /// Sets how many attempts a job gets, including the first and the crashes that the server counts: 1 to the
-    /// queue's `max_attempts`, which is the default.
+    /// queue's `max_attempts`, which is the default. If the queue has a circuit breaker, the last attempt is
+    /// repeated until another job of the kind has succeeded.
     #[track_caller]
     pub const fn attempts(mut self, attempts: u32) -> Self {
         assert!(attempts > 0, "a kind needs at least 1 attempt; leave `attempts` out for the queue's");
@@ -171,40 +171,6 @@ impl Options {
             "the kind {:?} has no queue; name one that no other application uses, as in `.queue(\"shop\")`",
             self.name
         ))))
-    }
-
-    /// Fails if the kind's queue, which has `settings`, would overrule an option.
-    pub(crate) fn check(&self, settings: &QueueSettings) -> Result<(), Error> {
-        let Self { name, queue, .. } = self;
-        let conflict = |what: String| {
-            let message = format!("the kind {name:?} {what}; change the kind, or the queue {queue}");
-            Err(Error::FailedPrecondition(CallError::local(message)))
-        };
-        if settings.delivery() == DeliveryMode::AtMostOnce {
-            return conflict("has an at-most-once queue, which has no attempts, results or hooks".into());
-        }
-        if let Some(attempts) = self.attempts {
-            let limit = settings.max_attempts.unwrap_or_default();
-            if limit != 0 && attempts > limit {
-                return conflict(format!("has {attempts} attempts, but its queue's max_attempts is {limit}"));
-            }
-            if settings.circuit_breaker.is_some() {
-                return conflict(
-                    "has its own attempts, which an outage would use up despite its queue's circuit breaker"
-                        .into(),
-                );
-            }
-        }
-        if let Some(timeout) = self.timeout {
-            let limit: Duration =
-                settings.processing_timeout.unwrap_or_default().try_into().unwrap_or_default();
-            if !limit.is_zero() && timeout > limit {
-                return conflict(format!(
-                    "has a timeout of {timeout:?}, but its queue's processing_timeout is {limit:?}"
-                ));
-            }
-        }
-        Ok(())
     }
 }
 

@@ -46,6 +46,7 @@ mod handler;
 mod job;
 mod json;
 mod kind;
+mod limits;
 mod liveness;
 mod message;
 mod namespace;

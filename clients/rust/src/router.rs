@@ -11,7 +11,6 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::error::Origin;
-use crate::kind::Options;
 use crate::retry::Backoff;
 use crate::runner::{Runner, WaitingJobs};
 use crate::{CallError, Client, Delivery, Error, HandlerError, Kind, Next, Work, warnings};
@@ -125,16 +124,16 @@ impl Router {
     /// the outermost middleware returns.
     ///
     /// At its start, the worker waits for the server, and creates each missing queue with default settings. It
-    /// never changes an existing queue, and needs only the grant `consume` for one. The worker fails with:
+    /// never changes an existing queue, and needs only the grant `consume` for one. If a queue allows fewer
+    /// attempts or less time than a kind, the queue's limit applies, with a warning. The worker fails with:
     ///
-    /// - [`Error::FailedPrecondition`] if a kind has more attempts than its queue's `max_attempts`, has attempts
-    ///   despite a circuit breaker, has a timeout above `processing_timeout`, or has an at-most-once queue;
+    /// - [`Error::FailedPrecondition`] if a kind has an at-most-once queue;
     /// - [`Error::PermissionDenied`] if a queue is missing, and the token may not create it;
     /// - [`Error::InvalidArgument`] if [`handle`](Self::handle) has added no kind, or a kind has no queue.
     pub fn work(self, client: &Client) -> Work {
         let runners = self.runners.clone();
-        let kinds: Vec<_> = runners.values().map(|runner| runner.options()).collect();
-        let queues: BTreeSet<_> = kinds.iter().map(|kind| kind.queue).collect();
+        let kinds: Vec<_> = runners.values().cloned().collect();
+        let queues = queues_of(&kinds);
         let mut work = Work::new(client).after(check_at_start(client.with_deadline(CHECK_DEADLINE), kinds));
         let handler = self.into_handler();
         for queue in queues {
@@ -166,7 +165,7 @@ impl Router {
 }
 
 /// Checks the kinds against their queues, and waits for the server for as long as that takes.
-async fn check_at_start(client: Client, kinds: Vec<Options>) -> Result<(), Error> {
+async fn check_at_start(client: Client, kinds: Vec<Arc<Runner>>) -> Result<(), Error> {
     if kinds.is_empty() {
         return Err(Error::InvalidArgument(CallError::local(
             "the router has no kind that declares a queue; add one with `Router::handle`, or pass \
@@ -174,7 +173,7 @@ async fn check_at_start(client: Client, kinds: Vec<Options>) -> Result<(), Error
         )));
     }
     for kind in &kinds {
-        kind.check_has_queue()?;
+        kind.options().check_has_queue()?;
     }
     let mut backoff = Backoff::default();
     let mut is_waiting = false;
@@ -197,12 +196,15 @@ async fn check_at_start(client: Client, kinds: Vec<Options>) -> Result<(), Error
     Ok(())
 }
 
-async fn check_queues(client: &Client, kinds: &[Options]) -> Result<(), Error> {
-    let names: BTreeSet<_> = kinds.iter().map(|kind| kind.queue).collect();
-    for name in names {
+fn queues_of(kinds: &[Arc<Runner>]) -> BTreeSet<&'static str> {
+    kinds.iter().map(|kind| kind.options().queue).collect()
+}
+
+async fn check_queues(client: &Client, kinds: &[Arc<Runner>]) -> Result<(), Error> {
+    for name in queues_of(kinds) {
         let settings = client.ensure_queue(name).await?.settings.unwrap_or_default();
-        for kind in kinds.iter().filter(|kind| kind.queue == name) {
-            kind.check(&settings)?;
+        for kind in kinds.iter().filter(|kind| kind.options().queue == name) {
+            kind.fit_to(&settings)?;
         }
     }
     Ok(())

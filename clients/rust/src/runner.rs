@@ -19,10 +19,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::call::{self, DecodeError};
 use crate::kind::Options;
-use crate::proto::AttemptEnd;
+use crate::limits::{OutageGuard, QueueLimits};
+use crate::proto::{AttemptEnd, QueueSettings};
 use crate::report::Failure;
 use crate::settlement::AckHandle;
-use crate::{Delivery, HandlerError, Nack, Permanent, Snooze, panic, warnings};
+use crate::{Delivery, Error, HandlerError, Nack, Permanent, Snooze, panic, warnings};
 
 /// How long after its due time a job that this worker cannot take waits for a newer worker.
 const NEWER_WORKER_WAIT: Duration = Duration::from_secs(3600);
@@ -59,6 +60,8 @@ type Hook = Box<dyn Fn(Delivery, HandlerError) -> BoxFuture<'static, Result<(), 
 pub(crate) struct Runner {
     options: Options,
     hook: OnceLock<Hook>,
+    /// Set once a worker has read the settings of the kind's queue.
+    limits: OnceLock<QueueLimits>,
     waiting: WaitingJobs,
     /// For each job whose attempt has timed out, a token that is cancelled once the handler has ended.
     timed_out: Mutex<HashMap<JobKey, CancellationToken>>,
@@ -83,11 +86,28 @@ impl JobKey {
 
 impl Runner {
     pub(crate) fn new(options: Options) -> Self {
-        Self { options, hook: OnceLock::new(), waiting: WaitingJobs::default(), timed_out: Mutex::default() }
+        Self { options, hook: OnceLock::new(), limits: OnceLock::new(), waiting: WaitingJobs::default(), timed_out: Mutex::default() }
     }
 
     pub(crate) fn options(&self) -> Options {
         self.options
+    }
+
+    /// Makes the limits of the kind's queue apply. Only the first call counts.
+    pub(crate) fn fit_to(&self, settings: &QueueSettings) -> Result<(), Error> {
+        if self.limits.get().is_none() {
+            _ = self.limits.set(QueueLimits::new(&self.options, settings)?);
+        }
+        Ok(())
+    }
+
+    /// `None` for a job of another queue than the kind's.
+    fn limits_for(&self, job: &AckHandle) -> Option<&QueueLimits> {
+        self.limits.get().filter(|_| job.source.queue() == self.options.queue)
+    }
+
+    fn guard_for(&self, job: &AckHandle) -> Option<&OutageGuard> {
+        self.limits_for(job)?.guard.as_ref()
     }
 
     #[track_caller]
@@ -117,7 +137,7 @@ impl Runner {
             let copy = self.hook.get().map(|_| job.copier());
             Box::new(move |handle, nack, error| {
                 let job = copy.as_ref().map(|copy| copy(handle));
-                Arc::clone(&runner).fail(handle.attempt, job, nack, error).boxed()
+                Arc::clone(&runner).fail(Arc::clone(handle), job, nack, error).boxed()
             })
         });
     }
@@ -139,14 +159,20 @@ impl Runner {
             return Err(JobCrashed { attempt: job.attempt().saturating_sub(1) }.into());
         }
         let start = |job| handler(job, argument).map(|result| result.map_err(Into::into));
-        match self.options.timeout {
-            Some(limit) => self.run_within(limit, job, start).await,
-            None => start(job).await,
+        let (handle, started_at) = (Arc::clone(job.handle()), Instant::now());
+        match self.limits_for(&handle).map_or(self.options.timeout, |limits| limits.timeout) {
+            Some(limit) => self.run_within(limit, job, start).await?,
+            None => start(job).await?,
         }
+        if let Some(guard) = self.guard_for(&handle) {
+            guard.record_success(&handle, started_at);
+        }
+        Ok(())
     }
 
     fn has_crashed_for_good(&self, job: &AckHandle) -> bool {
-        if self.options.attempts.is_some_and(|attempts| job.attempt > attempts) {
+        // An outage can make a lease expire, which a worker cannot tell from a crash.
+        if self.options.attempts.is_some_and(|attempts| job.attempt > attempts) && self.guard_for(job).is_none() {
             // After a nack, a release that allows more attempts has asked for this one.
             return job.previous_attempt != AttemptEnd::Nacked;
         }
@@ -213,15 +239,17 @@ impl Runner {
     /// Runs the hook if the failure is final, and returns the nack to send. `job` is `None` without a hook.
     async fn fail(
         self: Arc<Self>,
-        attempt: u32,
+        handle: Arc<AckHandle>,
         job: Option<Delivery>,
         nack: Nack,
         error: HandlerError,
     ) -> Nack {
-        let is_final = nack.dead_letter || self.is_last(attempt);
+        let attempt = handle.attempt;
+        let is_final = nack.dead_letter
+            || self.is_last(attempt) && self.guard_for(&handle).is_none_or(|guard| guard.is_final(&handle));
         match (self.hook.get(), job) {
             // A circuit breaker could repeat the queue's last attempt, but not after the hook has called it final.
-            (Some(hook), Some(job)) if is_final || job.last_attempt() => {
+            (Some(hook), Some(job)) if is_final || handle.last_attempt => {
                 run_hook(hook, job, error).await;
                 return Nack::dead_letter(nack.reason);
             }

@@ -230,18 +230,37 @@ test("an enqueue gives up without a server", TIMEOUT, async () => {
   await assert.rejects(tasks.task("a", nothing).enqueue(), { retryable: true });
 });
 
-test("a worker refuses a queue that would overrule a task", TIMEOUT, async (context) => {
-  const conflicts: QueueSettings[] = [
-    { maxAttempts: 2 },
-    { processingTimeoutMs: 60_000 },
-    { circuitBreaker: { failures: 10 } },
-    { delivery: "at-most-once" },
-  ];
-  for (const settings of conflicts) {
-    const { tasks } = await setUp(context, settings);
-    tasks.task("a", nothing, { attempts: 3, timeoutMs: HOUR_MS });
-    await assert.rejects(tasks.work({ signal: AbortSignal.abort() }), { code: "FAILED_PRECONDITION" });
-  }
+test("a worker refuses an at-most-once queue", TIMEOUT, async (context) => {
+  const { tasks } = await setUp(context, { delivery: "at-most-once" });
+  tasks.task("a", nothing);
+  await assert.rejects(tasks.work({ signal: AbortSignal.abort() }), { code: "FAILED_PRECONDITION" });
+});
+
+test("a queue's stricter limits apply, and the hook runs at its last attempt", TIMEOUT, async (context) => {
+  const { tasks } = await setUp(context, { maxAttempts: 2, processingTimeoutMs: 60_000 });
+  const { logger, lines } = keptLog();
+  const hooked: number[] = [];
+  const onFailure = (job: bbq.JobContext) => hooked.push(job.attempt);
+  const job = await tasks.task("a", broken, { attempts: 3, timeoutMs: HOUR_MS, onFailure }).enqueue();
+  await Promise.race([tasks.work({ logger }), assert.rejects(job.result(), JobFailed)]);
+  assert.deepEqual(hooked, [2]);
+  assert.match(lines[0]!, /^warn .*has 3 attempts, but its queue's maxAttempts is 2/);
+  assert.match(lines[1]!, /^warn .*times out after 55000 ms/);
+});
+
+test("with a circuit breaker, attempts end a bad job but no job of an outage", TIMEOUT, async (context) => {
+  const { tasks } = await setUp(context, { maxAttempts: 0, circuitBreaker: { failures: 3 } });
+  const onFailure = context.mock.fn(nothing);
+  let runs = 0;
+  // The outage lasts for the first seven runs.
+  const run = (isBad: boolean) => (++runs <= 7 || isBad ? broken() : undefined);
+  const task = tasks.task("a", run, { attempts: 1, backoff: { initialMs: 10, multiplier: 1 }, onFailure });
+  const jobs = await Promise.all(Array.from({ length: 4 }, () => task.enqueue(false)));
+  void tasks.work(QUIET);
+  for (const job of jobs) await job.result();
+  const bad = await task.enqueue(true);
+  while ((await bad.status()).state !== "dead") await (await task.enqueue(false)).result();
+  assert.equal(onFailure.mock.callCount(), 1);
 });
 
 test("the hook runs once, before the dead letter, and may fail", TIMEOUT, async (context) => {

@@ -1,6 +1,6 @@
 // A task's function and options, and the job that a running attempt sees.
 //
-// Invariant: a bad option fails at the declaration or, if it depends on the queue, at the worker's start.
+// Invariant: a bad option fails at the declaration. A queue's stricter limit only causes a warning.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { types } from "node:util";
@@ -8,14 +8,18 @@ import { types } from "node:util";
 import type { Delivery } from "../delivery.js";
 import { BbqError, invalidArgument } from "../error.js";
 import type { QueueSettings } from "../gen/bbq/v1/queue_pb.js";
+import type { Logger } from "../telemetry.js";
 import { durationMs } from "../time.js";
 import { checkShape, type Shape } from "../validation.js";
 import { decodeArguments } from "./codec.js";
+import { OutageGuard } from "./outages.js";
 
 /** The server's limit on a kind. */
 const NAME_BYTES_MAX = 128;
 /** The server's default for the longest backoff. */
 const BACKOFF_MAX_MS = 3_600_000;
+/** The most time that a shortened timeout leaves for the hook and the nack. */
+const TIMEOUT_MARGIN_MAX_MS = 5_000;
 
 /** Options of `Tasks.task`. */
 export interface TaskOptions<Args extends unknown[] = unknown[]> {
@@ -56,6 +60,8 @@ const OPTIONS: Shape<TaskOptions> = {
 const BACKOFF = { initialMs: "a number", multiplier: "a number", maxMs: "a number" } as const;
 
 export interface Definition extends TaskOptions {
+  /** Set by `fitToQueue` if the task has `attempts` and the queue has a circuit breaker. */
+  guard?: OutageGuard;
   name: string;
   queue: string;
   /** The most arguments that `run` takes; Infinity if that is unknown. */
@@ -82,18 +88,26 @@ export function checkDeclaration(name: string, run: unknown, options: TaskOption
     throw invalidArgument(`the backoff of task ${name} must have finite numbers, 0 or more`);
 }
 
-/** Throws FAILED_PRECONDITION if the queue would overrule one of the task's options. */
-export function checkQueue(task: Definition, settings: QueueSettings): void {
-  const { name, queue, attempts, timeoutMs = Infinity } = task;
-  const conflict = (what: string) =>
-    new BbqError("FAILED_PRECONDITION", `task ${name} has ${what}; change the task, or the queue ${queue}`);
-  const limitMs = durationMs(settings.processingTimeout) || Infinity;
-  if (attempts && attempts > (settings.maxAttempts || Infinity))
-    throw conflict(`${attempts} attempts, but its queue's maxAttempts is ${settings.maxAttempts}`);
-  if (attempts && settings.circuitBreaker)
-    throw conflict("its own attempts, which an outage would use up despite its queue's circuit breaker");
-  if (limitMs < timeoutMs && timeoutMs < Infinity)
-    throw conflict(`a timeoutMs of ${timeoutMs}, but its queue's processingTimeoutMs is ${limitMs}`);
+/** The task with the limits of its queue. Warns of each option that the queue overrules. */
+export function fitToQueue(task: Definition, settings: QueueSettings, logger: Logger): Definition {
+  const { name, queue, attempts = 0, timeoutMs = 0 } = task;
+  const { maxAttempts = 0, circuitBreaker } = settings;
+  const fitted = { ...task };
+  if (maxAttempts > 0 && attempts > maxAttempts)
+    logger.warn(
+      `${queue}: task ${name} has ${attempts} attempts, but its queue's maxAttempts is ${maxAttempts}, so that limit applies`,
+    );
+  const allowedMs = durationMs(settings.processingTimeout);
+  if (allowedMs > 0 && timeoutMs > allowedMs) {
+    // If the server ended the attempt, the hook could not run.
+    fitted.timeoutMs = allowedMs - Math.min(allowedMs / 10, TIMEOUT_MARGIN_MAX_MS);
+    logger.warn(
+      `${queue}: task ${name} times out after ${fitted.timeoutMs} ms, because its queue's processingTimeoutMs is ${allowedMs}`,
+    );
+  }
+  if (attempts > 0 && circuitBreaker)
+    fitted.guard = new OutageGuard(attempts, durationMs(circuitBreaker.maxOpen));
+  return fitted;
 }
 
 /** The delay after this attempt, with the server's defaults and jitter. Empty for the queue's backoff. */

@@ -17,7 +17,7 @@ import { checkShape, isRecord, type Shape } from "../validation.js";
 import { WORK_OPTIONS, type WorkOptions } from "../worker.js";
 import { type AfterJson, encodeCall, type TakesJson } from "./codec.js";
 import { deleteUndeclared, ensureSchedules, reportOtherQueues, reportUndeclared } from "./cron.js";
-import { checkDeclaration, checkQueue, type Definition, type TaskOptions } from "./definition.js";
+import { checkDeclaration, type Definition, type TaskOptions } from "./definition.js";
 import { Runner } from "./runner.js";
 import { parameterCount } from "./signature.js";
 
@@ -136,7 +136,7 @@ export class Tasks implements AsyncDisposable {
 
   /**
    * Runs the tasks until SIGTERM, SIGINT or `close`; see `Client.work`. At the start, it throws
-   * FAILED_PRECONDITION if a queue cannot honour the options of one of its tasks, INVALID_ARGUMENT for two
+   * FAILED_PRECONDITION if a queue delivers at most once, INVALID_ARGUMENT for two
    * tasks with one name or a bad `cron`, and PERMISSION_DENIED if it may not ensure a schedule.
    */
   async work(options: TaskWorkOptions = {}): Promise<void> {
@@ -158,8 +158,10 @@ export class Tasks implements AsyncDisposable {
       for (;;) {
         try {
           for (const queue of queues) {
-            const delayMs = durationMs((await this.#checkQueue(queue)).delay);
-            handlers.set(queue, new Runner(this.#definitions, middleware, logger, delayMs).handle);
+            const settings = await this.#checkQueue(queue);
+            const runner = new Runner(this.#definitions, middleware, logger, durationMs(settings.delay));
+            runner.fitTo(queue, settings);
+            handlers.set(queue, runner.handle);
           }
           for (const queue of queues) await ensureSchedules(client, queue, this.#definitions);
           break;
@@ -224,7 +226,6 @@ export class Tasks implements AsyncDisposable {
       const problem = `the queue ${name} is at-most-once, so it has no attempts, results or hooks`;
       throw new BbqError("FAILED_PRECONDITION", `${problem}; use another queue, or a plain handler`);
     }
-    for (const task of this.#definitions.values()) if (task.queue === name) checkQueue(task, settings);
     return settings;
   }
 }

@@ -10,13 +10,14 @@ import type { Delivery } from "../delivery.js";
 import { BbqError } from "../error.js";
 import { Deferral, describe, framesOf, nackFor, stackTrace } from "../failure.js";
 import { AttemptEnd } from "../gen/bbq/v1/message_pb.js";
+import type { QueueSettings } from "../gen/bbq/v1/queue_pb.js";
 import { finishResult, type Middleware, type Run, wrap } from "../handlers.js";
 import { stringify } from "../json.js";
 import { type Logger, STANDARD_ERROR } from "../telemetry.js";
 import { after, now } from "../time.js";
 import { runAs } from "../waiting.js";
 import { decodeArguments } from "./codec.js";
-import { current, type Definition, JobContext, retryDelay } from "./definition.js";
+import { current, type Definition, fitToQueue, JobContext, retryDelay } from "./definition.js";
 
 /** How long after its due time a job that this worker cannot take waits for a newer worker. */
 const NEWER_WORKER_WAIT_MS = 3_600_000;
@@ -55,6 +56,8 @@ export class Runner {
   readonly #timers = new WeakMap<Delivery, Timer>();
   /** When each waiting kind was logged, oldest first. */
   readonly #loggedAt = new Map<string, number>();
+  /** Each task that declares this queue, with the queue's limits. */
+  readonly #fitted = new Map<Definition, Definition>();
 
   constructor(
     private readonly tasks: ReadonlyMap<string, Definition>,
@@ -65,12 +68,18 @@ export class Runner {
     this.#run = middleware.reduceRight<Run>(wrap, (delivery) => this.#call(delivery));
   }
 
+  fitTo(queue: string, settings: QueueSettings): void {
+    for (const task of this.tasks.values())
+      if (task.queue === queue) this.#fitted.set(task, fitToQueue(task, settings, this.logger));
+  }
+
   readonly handle = async (delivery: Delivery): Promise<void> => {
-    const task = this.tasks.get(delivery.kind);
-    if (task === undefined) {
+    const declared = this.tasks.get(delivery.kind);
+    if (declared === undefined) {
       const problem = `this worker has no task ${JSON.stringify(delivery.kind)}`;
       throw this.#waitForNewerWorker(delivery, problem, "import its module in the worker");
     }
+    const task = this.#fitted.get(declared) ?? declared;
     const { name, parameters, attempts = Infinity } = task;
     const key = keyOf(delivery);
     try {
@@ -90,8 +99,10 @@ export class Runner {
       const timer = task.timeoutMs === undefined ? undefined : new Timer(task, delivery, this.logger);
       if (timer !== undefined) this.#timers.set(delivery, timer);
       try {
+        const startedAt = now();
         await current.run(new JobContext(delivery, attempts), this.#run, delivery);
         if (timer?.error) throw timer.error;
+        task.guard?.recordSuccess(delivery, startedAt);
       } catch (thrown) {
         throw timer?.error ? locatedAt(thrown, timer.error) : thrown;
       } finally {
@@ -201,9 +212,13 @@ class Timer {
   }
 }
 
-function hasCrashedForGood({ attempts = Infinity, onFailure }: Definition, delivery: Delivery): boolean {
-  // After a nack, a release that allows more attempts has asked for this one.
-  if (delivery.attempt > attempts) return delivery.previousAttempt !== AttemptEnd.NACKED;
+function hasCrashedForGood(task: Definition, delivery: Delivery): boolean {
+  const { attempts = Infinity, onFailure, guard } = task;
+  // An outage can make a lease expire, which a worker cannot tell from a crash.
+  if (delivery.attempt > attempts && guard === undefined) {
+    // After a nack, a release that allows more attempts has asked for this one.
+    return delivery.previousAttempt !== AttemptEnd.NACKED;
+  }
   // After another crash, the server would make the dead letter, and no hook would run.
   return onFailure !== undefined && delivery.lastAttempt && delivery.previousAttempt === AttemptEnd.LOST;
 }
@@ -244,7 +259,8 @@ function locatedAt(thrown: unknown, timeout: TaskTimeout): TaskTimeout {
 async function fail(task: Definition, delivery: Delivery, error: unknown, logger: Logger): Promise<void> {
   const nack = nackFor(error);
   if (nack.snooze || delivery.cancelled || delivery.settled) return;
-  let isDead = nack.deadLetter || delivery.attempt >= (task.attempts ?? Infinity);
+  const isLast = delivery.attempt >= (task.attempts ?? Infinity);
+  let isDead = nack.deadLetter || (isLast && (task.guard?.isFinal(delivery) ?? true));
   if (task.onFailure && !delivery.cancelRequested && (isDead || delivery.lastAttempt)) {
     // A circuit breaker could repeat the queue's last attempt, but not after the hook has called it final.
     isDead = true;

@@ -20,17 +20,20 @@ from typing import Any, NamedTuple, TypedDict
 from .. import proto
 from .._failures import headline, nack_for
 from .._handlers import check_handler, finish, may_hold_work
-from ..errors import FailedPrecondition
+from .._log import Log
 from ..message import Nack, Seconds, seconds
 from ..settings import RetryBackoff
 from ._codec import Codec, outer_signature, parse_call
 from ._context import CURRENT, IncompatibleCall, JobContext, TaskTimeout
 from ._django import run_coroutine
+from ._outages import OutageGuard
 
 # The server's limit on a kind.
 NAME_BYTES_MAX = 128
 # Seconds between checks of a running job for a timeout, a cancel or a lost lease.
 POLL_INTERVAL = 0.1
+# The most seconds that a shortened timeout leaves for the hook and the nack.
+TIMEOUT_MARGIN_MAX = 5
 
 TaskMiddleware = Callable[[JobContext, Callable[[], Any]], object]
 """Wraps each attempt, in the task's process. Its second argument runs the task, and returns its value."""
@@ -107,6 +110,7 @@ class Definition:
         if self.attempts is not None and (type(self.attempts) is not int or self.attempts < 1):
             raise ValueError(f"task {self.name} has attempts={self.attempts!r}; it must be at least 1")
         self.time_limit = math.inf if self.timeout is None else seconds(self.timeout)
+        self._guard: OutageGuard | None = None
         if not self.time_limit > 0:
             raise ValueError(f"task {self.name} has timeout={self.timeout}; it must be positive, or None")
         if not (self.retry_delay(2) or 0) >= 0:
@@ -132,22 +136,25 @@ class Definition:
         """Created on first use, because annotations may name classes that are defined after the task."""
         return Codec(self.name, self.function)
 
-    def check_queue(self, settings: proto.QueueSettings) -> None:
-        """Raises FailedPrecondition if the queue would overrule one of the options."""
-        queue_limit = seconds(settings.processing_timeout) or math.inf
+    def fit_to(self, settings: proto.QueueSettings, log: Log) -> None:
+        """Takes over the limits of the task's queue, and warns of each option that the queue overrules."""
         if self.attempts and 0 < settings.max_attempts < self.attempts:
-            conflict = f"{self.attempts} attempts, but its queue's max_attempts is {settings.max_attempts}"
-        elif self.attempts and settings.HasField("circuit_breaker"):
-            conflict = "its own attempts, which an outage would use up despite its queue's circuit breaker"
-        elif queue_limit < self.time_limit < math.inf:
-            conflict = (
-                f"a timeout of {self.time_limit:g} s, but its queue's processing_timeout is {queue_limit:g} s"
-            )
-        else:
-            return
-        raise FailedPrecondition(
-            f"task {self.name} has {conflict}; change the task, or the queue {self.queue}"
-        )
+            line = "%s: task %s has %d attempts, but its queue's max_attempts is %d, so that limit applies"
+            log.warning(line, self.queue, self.name, self.attempts, settings.max_attempts)
+        if self.timeout is not None:
+            self.time_limit = seconds(self.timeout)
+            if 0 < (allowed := seconds(settings.processing_timeout)) < self.time_limit:
+                # If the server ended the attempt, the hook could not run.
+                self.time_limit = allowed - min(allowed / 10, TIMEOUT_MARGIN_MAX)
+                line = "%s: task %s times out after %g s, because its queue's processing_timeout is %g s"
+                log.warning(line, self.queue, self.name, self.time_limit, allowed)
+        self._guard = None
+        if self.attempts and settings.HasField("circuit_breaker"):
+            self._guard = OutageGuard(self.attempts, seconds(settings.circuit_breaker.max_open))
+
+    def guard_in(self, queue: str) -> OutageGuard | None:
+        """None unless the task has `attempts`, and `queue` is its own and has a circuit breaker."""
+        return self._guard if queue == self.queue else None
 
     def retry_delay(self, attempt: int) -> float | None:
         """The seconds to wait after this attempt, with the server's defaults and jitter. None: the queue's."""

@@ -206,7 +206,7 @@ class _Child:
 
     def run_task(self, delivery: Delivery, timeout: float) -> Any:
         """Returns the outcome. Raises TimeoutError if the child had to be killed, TaskCrashed or Aborted."""
-        self._send(delivery, None)
+        self._send(delivery, None, timeout)
         self.jobs += 1
         with suppress(TimeoutError):
             return self._answer(delivery, timeout)
@@ -223,7 +223,7 @@ class _Child:
         if (process := self._process) is not None:
             process.send_signal(number)
 
-    def _send(self, delivery: Delivery, error: BaseException | None) -> None:
+    def _send(self, delivery: Delivery, error: BaseException | None, time_limit: float = math.inf) -> None:
         self.ensure_ready()
         if delivery.is_lost:
             raise asyncio.CancelledError
@@ -232,7 +232,7 @@ class _Child:
         trace = delivery._delivery._telemetry.tracing.headers()
         # `_answer` finds out why the child does not read.
         with suppress(OSError):
-            self._socket.send((delivery.queue, delivery._wire.SerializeToString(), trace, error))
+            self._socket.send((delivery.queue, delivery._wire.SerializeToString(), trace, error, time_limit))
 
     def _answer_or_kill(self, delivery: Delivery | None, timeout: float) -> Any:
         try:
@@ -376,7 +376,7 @@ def serve() -> None:
     with suppress(EOFError, ConnectionError, KeyboardInterrupt):
         parent.send(("done", set(tasks._definitions)))
         while not timeout.has_interrupted:
-            queue, wire, trace, error = parent.recv()
+            queue, wire, trace, error, time_limit = parent.recv()
             message, lease = Received(queue, proto.Delivery.FromString(wire)), _RemoteLease(parent)
             task: Definition = tasks._definitions[message.kind]
             job = JobContext(message, lease, task.attempts, telemetry.log)
@@ -388,6 +388,8 @@ def serve() -> None:
                 context = contextvars.copy_context()
             caller = Caller(client._client._identity.profile, queue, partial(getattr, job, "is_cancelled"))
             if error is None:
+                # Only the parent knows the limits of the queue.
+                task.time_limit = time_limit
                 outcome = context.run(_run_as, caller, span, timeout.run, task, job)
             else:
                 outcome = context.run(_run_as, caller, span, task.run_hook, job, error)

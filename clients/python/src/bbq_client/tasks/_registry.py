@@ -338,7 +338,7 @@ class Tasks:
 
         It first ensures the schedules of the tasks with `cron`. It names those that no task declares any more,
         which `sync_schedules` deletes. Raises FailedPrecondition if two tasks have one name, or if a
-        queue cannot honour the options of a task, and InvalidArgument or PermissionDenied for a schedule.
+        queue delivers at most once, and InvalidArgument or PermissionDenied for a schedule.
         """
         self._check_declarations()
         self._has_worked = True
@@ -408,6 +408,7 @@ class Tasks:
         settings = {queue: self._await_server(self._check_queue, queue) for queue in queues}
         for definition in self._definitions.values():
             if definition.queue in queues:
+                definition.fit_to(settings[definition.queue], self._telemetry.log)
                 self._await_server(_schedules.ensure, self.client, definition)
         return settings
 
@@ -418,9 +419,6 @@ class Tasks:
                 f"the queue {queue} is at-most-once, so it has no attempts, results or hooks; "
                 "use another queue for tasks, or a plain handler for this one"
             )
-        for definition in self._definitions.values():
-            if definition.queue == queue:
-                definition.check_queue(settings)
         return settings
 
     def _await_server(self, step: Callable[..., Result], *arguments: object) -> Result:

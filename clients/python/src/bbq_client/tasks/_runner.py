@@ -59,7 +59,11 @@ class Runner:
             problem = f"this worker has no task {delivery.kind!r}"
             self._wait_for_deploy(delivery, problem)
             raise LookupError(f"{problem}; import its module in the worker")
-        return self._attempt(task, delivery)
+        started_at = time.monotonic()
+        result = self._attempt(task, delivery)
+        if (guard := task.guard_in(delivery.queue)) is not None and not delivery.is_lost:
+            guard.record_success(delivery, started_at)
+        return result
 
     def _attempt(self, task: Definition, delivery: Delivery) -> bytes | None:
         raise NotImplementedError
@@ -98,6 +102,9 @@ def exhausted(task: Definition, delivery: Delivery) -> Failure | None:
     previous = delivery._wire.previous_attempt
     # After a nack, a release that allows more attempts has asked for this one.
     is_used_up = delivery.attempt > (task.attempts or math.inf) and previous != proto.ATTEMPT_END_NACKED
+    if task.guard_in(delivery.queue) is not None:
+        # An outage can make a lease expire, which a worker cannot tell from a crash.
+        is_used_up = False
     # After another crash, the server would make the dead letter, and no hook would run.
     is_for_hook = task.on_failure and delivery.last_attempt and previous == proto.ATTEMPT_END_LOST
     if not is_used_up and not is_for_hook:
@@ -115,7 +122,10 @@ def fail(
     # A process that the task has forked also gets here, if it raises.
     if delivery.is_lost or delivery.is_cancelled or delivery._bridge.process.is_inherited:
         return error
-    is_dead = nack.dead_letter or delivery.attempt >= (task.attempts or math.inf)
+    is_dead = nack.dead_letter
+    if not is_dead and delivery.attempt >= (task.attempts or math.inf):
+        guard = task.guard_in(delivery.queue)
+        is_dead = guard is None or guard.is_final(delivery)
     if task.on_failure is not None and (is_dead or delivery.last_attempt):
         # A circuit breaker could repeat the queue's last attempt, but not after the hook has called it final.
         is_dead = True

@@ -145,7 +145,7 @@ public final class Delivery {
 
   /**
    * Whether {@link Kind#attempts} or the queue's {@code max_attempts} allows no attempt after this
-   * one. A circuit breaker can repeat the queue's last attempt.
+   * one. A circuit breaker can repeat the last attempt.
    */
   public boolean isLastAttempt() {
     return isLastAttemptOfQueue() || (kindAttempt != null && kindAttempt.isLast());

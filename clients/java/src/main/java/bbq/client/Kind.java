@@ -30,6 +30,17 @@ public final class Kind<T> {
 
   private static final Duration DEFAULT_BACKOFF_MAX = Duration.ofHours(1);
 
+  /** The most time that a shortened timeout leaves for the hook and the nack. */
+  private static final Duration TIMEOUT_MARGIN_MAX = Duration.ofSeconds(5);
+
+  /**
+   * What a worker has learned from a kind's queue at its start.
+   *
+   * @param timeout takes the place of the kind's; null means none
+   * @param guard null unless the kind has attempts and the queue has a circuit breaker
+   */
+  record QueueLimits(Duration timeout, OutageGuard guard) {}
+
   private record RetryBackoff(Duration initial, double multiplier, Duration max) {}
 
   private final String name;
@@ -94,7 +105,8 @@ public final class Kind<T> {
 
   /**
    * Sets how many attempts a job gets, including the first and those that end with a crash: 1 to
-   * the queue's {@code maxAttempts}, which is the default.
+   * the queue's {@code maxAttempts}, which is the default. If the queue has a circuit breaker, the
+   * last attempt is repeated until another job of the kind has succeeded.
    */
   public Kind<T> attempts(int count) {
     require(count >= 1, count + " attempts; it needs at least 1");
@@ -225,34 +237,39 @@ public final class Kind<T> {
     return Duration.ofMillis(Math.round(Math.min(millis, backoff.max().toMillis())));
   }
 
-  /** Throws {@link CallException} if the kind's queue would overrule one of the options. */
-  void checkAgainst(bbq.v1.QueueSettings settings) {
-    int queueAttempts = settings.getMaxAttempts();
-    Duration queueTimeout = Times.duration(settings.getProcessingTimeout());
+  /**
+   * Warns of each option that the kind's queue overrules. Throws {@link CallException} for an
+   * at-most-once queue.
+   */
+  QueueLimits fitTo(bbq.v1.QueueSettings settings, Log log) {
     if (settings.getDelivery() == DeliveryMode.DELIVERY_MODE_AT_MOST_ONCE) {
-      throw conflict("an at-most-once queue, which has no attempts, results or hooks");
+      throw new CallException(
+          Status.Code.FAILED_PRECONDITION,
+          this
+              + " has the at-most-once queue "
+              + queue
+              + ", which has no attempts, results or hooks; use another queue, or a plain handler");
     }
+    int queueAttempts = settings.getMaxAttempts();
     if (queueAttempts > 0 && attempts > queueAttempts) {
-      throw conflict(attempts + " attempts, but its queue's maxAttempts is " + queueAttempts);
+      log.warn(
+          "%s: %s has %s attempts, but its queue's maxAttempts is %s, so that limit applies"
+              .formatted(queue, this, attempts, queueAttempts));
     }
+    Duration fitted = timeout;
+    Duration allowed = Times.duration(settings.getProcessingTimeout());
+    if (timeout != null && !allowed.isZero() && timeout.compareTo(allowed) > 0) {
+      // If the server ended the attempt, the hook could not run.
+      fitted = allowed.minus(Collections.min(List.of(allowed.dividedBy(10), TIMEOUT_MARGIN_MAX)));
+      log.warn(
+          "%s: %s times out after %s ms, because its queue's processingTimeout is %s ms"
+              .formatted(queue, this, fitted.toMillis(), allowed.toMillis()));
+    }
+    OutageGuard guard = null;
     if (attempts > 0 && settings.hasCircuitBreaker()) {
-      throw conflict(
-          "its own attempts, which an outage would use up despite its queue's circuit breaker");
+      guard = new OutageGuard(attempts, Times.duration(settings.getCircuitBreaker().getMaxOpen()));
     }
-    if (timeout != null && !queueTimeout.isZero() && timeout.compareTo(queueTimeout) > 0) {
-      throw conflict(
-          "a timeout of "
-              + timeout.toMillis()
-              + " ms, but its queue's processingTimeout is "
-              + queueTimeout.toMillis()
-              + " ms");
-    }
-  }
-
-  private CallException conflict(String what) {
-    return new CallException(
-        Status.Code.FAILED_PRECONDITION,
-        this + " has " + what + "; change the kind, or the queue " + queue);
+    return new QueueLimits(fitted, guard);
   }
 
   private void require(boolean isValid, String problem) {

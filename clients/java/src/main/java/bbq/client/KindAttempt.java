@@ -1,5 +1,6 @@
 package bbq.client;
 
+import bbq.client.Kind.QueueLimits;
 import bbq.client.KindCodec.IncompatibleCall;
 import bbq.v1.AttemptEnd;
 import java.time.Duration;
@@ -34,6 +35,7 @@ final class KindAttempt<T> {
   private final Kind<T> kind;
   private final Delivery job;
   private final Limits limits;
+  private final QueueLimits queueLimits;
 
   /** The handler's, for the hook. */
   private final ClassLoader classLoader = Thread.currentThread().getContextClassLoader();
@@ -51,10 +53,11 @@ final class KindAttempt<T> {
   /** Null unless the attempt is failed while its handler runs. Completes after the nack. */
   private CompletableFuture<Void> abandoned;
 
-  KindAttempt(Route<T> route, Delivery job, Limits limits) {
+  KindAttempt(Route<T> route, Delivery job, Limits limits, QueueLimits queueLimits) {
     this.route = route;
     this.job = job;
     this.limits = limits;
+    this.queueLimits = queueLimits;
     kind = route.kind();
   }
 
@@ -65,7 +68,8 @@ final class KindAttempt<T> {
 
   /** Whether the handler must not run again after a crash. */
   boolean hasCrashedForGood() {
-    if (job.attempt() > kind.attemptsMax()) {
+    // An outage can make a lease expire, which a worker cannot tell from a crash.
+    if (job.attempt() > kind.attemptsMax() && queueLimits.guard() == null) {
       // After a nack, a release that allows more attempts has asked for this one.
       return job.previousAttempt() != AttemptEnd.ATTEMPT_END_NACKED;
     }
@@ -77,13 +81,21 @@ final class KindAttempt<T> {
 
   /** Runs the handler. After the timeout, it throws {@link JobTimeoutException} in any case. */
   void run(T argument) throws Exception {
-    if (kind.timeout() == null) {
+    long startedAt = System.nanoTime();
+    runWithTimeout(argument);
+    if (queueLimits.guard() != null) {
+      queueLimits.guard().recordSuccess(job, startedAt);
+    }
+  }
+
+  private void runWithTimeout(T argument) throws Exception {
+    if (queueLimits.timeout() == null) {
       route.handler().handle(job, argument);
       return;
     }
     synchronized (this) {
       thread = Thread.currentThread();
-      timer = Threads.after(kind.timeout(), this::askToStop);
+      timer = Threads.after(queueLimits.timeout(), this::askToStop);
     }
     try {
       route.handler().handle(job, argument);
@@ -122,7 +134,7 @@ final class KindAttempt<T> {
     if (thread == null) {
       return;
     }
-    timeout = new JobTimeoutException(kind);
+    timeout = new JobTimeoutException(kind, queueLimits.timeout());
     timeout.setStackTrace(thread.getStackTrace());
     job.setTimedOut(true);
     thread.interrupt();
@@ -138,7 +150,7 @@ final class KindAttempt<T> {
       abandoned = new CompletableFuture<>();
     }
     try {
-      Endings.settle(job, timeout, nackFor(timeout), kind.timeout().plus(limits.stop()));
+      Endings.settle(job, timeout, nackFor(timeout), queueLimits.timeout().plus(limits.stop()));
       // The worker now treats the slot like that of a lost lease, and stops if all slots are stuck.
       job.abandon("it still runs " + limits.stop().toSeconds() + " s after its timeout");
     } finally {
@@ -157,12 +169,14 @@ final class KindAttempt<T> {
     if (nack.snooze() || job.isSettled() || job.isLost() || job.isCancelledByCaller()) {
       return nack;
     }
+    OutageGuard guard = queueLimits.guard();
+    boolean isFinal = nack.deadLetter() || (isLast() && (guard == null || guard.isFinal(job)));
     // A circuit breaker could repeat the queue's last attempt, but not after the hook has run.
-    if (route.hook() != null && (nack.deadLetter() || job.isLastAttempt())) {
+    if (route.hook() != null && (isFinal || job.isLastAttemptOfQueue())) {
       runHook(failure);
       return Nack.toDeadLetters(nack.reason());
     }
-    if (nack.deadLetter() || isLast()) {
+    if (isFinal) {
       return Nack.toDeadLetters(nack.reason());
     }
     Duration delay = nack.delay() == null ? kind.retryDelay(job.attempt()) : nack.delay();

@@ -1,5 +1,6 @@
 package bbq.client;
 
+import bbq.client.Kind.QueueLimits;
 import bbq.client.KindAttempt.Limits;
 import bbq.client.KindAttempt.Route;
 import bbq.client.KindCodec.IncompatibleCall;
@@ -48,6 +49,9 @@ public final class Router implements Handler {
   private final Limits limits;
   private final Set<JobKey> running = ConcurrentHashMap.newKeySet();
   private final Map<String, Long> loggedAtNanos = new HashMap<>();
+
+  /** By the name of the kind, once a worker has read the settings of the kind's queue. */
+  private final Map<String, QueueLimits> queueLimits = new ConcurrentHashMap<>();
 
   /** Starts without a handler. */
   public Router() {
@@ -125,6 +129,20 @@ public final class Router implements Handler {
     return routes.values().stream().<Kind<?>>map(Route::kind).toList();
   }
 
+  /** Makes the limits of {@code queue} apply to the kinds that declare it. */
+  void fitTo(String queue, bbq.v1.QueueSettings settings, Log log) {
+    for (Kind<?> kind : kinds()) {
+      if (kind.isInQueue(queue)) {
+        queueLimits.put(kind.name(), kind.fitTo(settings, log));
+      }
+    }
+  }
+
+  private QueueLimits limitsFor(Kind<?> kind, Delivery job) {
+    QueueLimits own = new QueueLimits(kind.timeout(), null);
+    return kind.isInQueue(job.queue()) ? queueLimits.getOrDefault(kind.name(), own) : own;
+  }
+
   @Override
   public void handle(Delivery job) throws Exception {
     Handler handler = handlers.get(job.kind());
@@ -144,7 +162,7 @@ public final class Router implements Handler {
 
   private <T> void run(Route<T> route, Delivery job) throws Exception {
     Kind<T> kind = route.kind();
-    KindAttempt<T> attempt = new KindAttempt<>(route, job, limits);
+    KindAttempt<T> attempt = new KindAttempt<>(route, job, limits, limitsFor(kind, job));
     job.setKindAttempt(attempt);
     T argument;
     try {

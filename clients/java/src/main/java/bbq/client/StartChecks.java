@@ -5,12 +5,11 @@ import io.grpc.Context;
 import io.grpc.Status;
 import java.time.Duration;
 import java.util.LinkedHashMap;
-import java.util.List;
 import java.util.Map;
 
 /**
  * What a worker does before it takes jobs of a {@link Kind}: it creates the kinds' missing queues,
- * and checks their options against the queues' settings.
+ * and fits their options to the queues' settings.
  *
  * <p>Invariants: an existing queue is never changed, and needs only the permission {@code consume}.
  * A kind is checked only against the queue that it declares.
@@ -21,24 +20,21 @@ final class StartChecks {
 
   private final Client client;
   private final Connection connection;
-  private final Map<String, List<Kind<?>>> kindsByQueue = new LinkedHashMap<>();
+  private final Map<String, Router> routersByQueue = new LinkedHashMap<>();
 
   StartChecks(Client client, Connection connection, QueueHandlers handlers) {
     this.client = client.withDeadline(CALL_TIMEOUT);
     this.connection = connection;
     for (Map.Entry<String, Handler> served : handlers.byQueue().entrySet()) {
-      if (served.getValue() instanceof Router router) {
-        List<Kind<?>> kinds =
-            router.kinds().stream().filter(kind -> kind.isInQueue(served.getKey())).toList();
-        if (!kinds.isEmpty()) {
-          kindsByQueue.put(served.getKey(), kinds);
-        }
+      if (served.getValue() instanceof Router router
+          && router.kinds().stream().anyMatch(kind -> kind.isInQueue(served.getKey()))) {
+        routersByQueue.put(served.getKey(), router);
       }
     }
   }
 
   boolean isEmpty() {
-    return kindsByQueue.isEmpty();
+    return routersByQueue.isEmpty();
   }
 
   /**
@@ -50,7 +46,7 @@ final class StartChecks {
     boolean isOutageLogged = false;
     while (true) {
       try {
-        kindsByQueue.forEach(this::check);
+        routersByQueue.forEach(this::check);
         break;
       } catch (CallException error) {
         boolean isOutage =
@@ -71,12 +67,10 @@ final class StartChecks {
     }
   }
 
-  private void check(String queue, List<Kind<?>> kinds) {
+  private void check(String queue, Router router) {
     UpdateQueueRequest request =
         UpdateQueueRequest.newBuilder().setName(queue).setAllowMissing(true).build();
     bbq.v1.Queue found = client.admin(calls -> calls.updateQueue(request)).getQueue();
-    for (Kind<?> kind : kinds) {
-      kind.checkAgainst(found.getSettings());
-    }
+    router.fitTo(queue, found.getSettings(), connection.log());
   }
 }

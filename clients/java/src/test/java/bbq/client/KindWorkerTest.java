@@ -2,7 +2,6 @@ package bbq.client;
 
 import static bbq.client.Fixtures.admin;
 import static bbq.client.Fixtures.failureOf;
-import static bbq.client.Fixtures.newQueue;
 import static bbq.client.Fixtures.next;
 import static bbq.client.Fixtures.peek;
 import static bbq.client.Fixtures.profileWith;
@@ -22,7 +21,6 @@ import java.io.PrintWriter;
 import java.io.StringWriter;
 import java.time.Duration;
 import java.util.List;
-import java.util.Map;
 import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.BlockingQueue;
@@ -175,25 +173,63 @@ class KindWorkerTest {
   }
 
   @Test
-  void aWorkerRefusesAQueueThatWouldOverruleAKind() {
-    Map<String, QueueSettings> conflicts =
-        Map.of(
-            "maxAttempts is 2", new QueueSettings().maxAttempts(2),
-            "circuit breaker", new QueueSettings().circuitBreaker(5),
-            "processingTimeout is 60000 ms",
-                new QueueSettings().processingTimeout(Duration.ofMinutes(1)),
-            "at-most-once", new QueueSettings().delivery(QueueSettings.DeliveryMode.AT_MOST_ONCE));
-    conflicts.forEach((problem, settings) -> {
-      String other = newQueue(settings);
-      Router router = succeeding(welcome.queue(other).attempts(3).timeout(HOUR));
-      for (CallException error :
-          List.of(
-              assertThrows(CallException.class, () -> client.work(router)),
-              assertThrows(CallException.class, () -> client.work(other, router)))) {
-        assertEquals(Status.Code.FAILED_PRECONDITION, error.code());
-        assertTrue(error.getMessage().contains(problem), error.getMessage());
-      }
-    });
+  void aWorkerRefusesAnAtMostOnceQueue() {
+    admin()
+        .ensureQueue(queue, new QueueSettings().delivery(QueueSettings.DeliveryMode.AT_MOST_ONCE));
+    Router router = succeeding(welcome);
+    for (CallException error :
+        List.of(
+            assertThrows(CallException.class, () -> client.work(router)),
+            assertThrows(CallException.class, () -> client.work(queue, router)))) {
+      assertEquals(Status.Code.FAILED_PRECONDITION, error.code());
+      assertTrue(error.getMessage().contains("at-most-once"), error.getMessage());
+    }
+  }
+
+  @Test
+  void aQueuesStricterLimitsApplyAndTheHookRunsAtItsLastAttempt() throws Exception {
+    admin()
+        .ensureQueue(
+            queue, new QueueSettings().maxAttempts(1).processingTimeout(Duration.ofMinutes(1)));
+    IOException refusal = new IOException("refused");
+    welcome.enqueue(client, SEVEN);
+    work(
+        client,
+        new Router().on(welcome.attempts(3).timeout(HOUR), (job, seven) -> refusal, hook),
+        new WorkOptions());
+    assertEquals(refusal, next(finalErrors));
+    assertTrue(next(logger.lines).matches("WARNING .* 3 attempts, .* maxAttempts is 1, .*"));
+    assertTrue(next(logger.lines).matches("WARNING .* times out after 55000 ms, .*"));
+  }
+
+  @Test
+  void withACircuitBreakerTheAttemptsEndABadJobButNoJobOfAnOutage() throws Exception {
+    admin().ensureQueue(queue, new QueueSettings().maxAttempts(0).circuitBreaker(3));
+    AtomicInteger runs = new AtomicInteger();
+    KindHandler<Welcome> calling =
+        (job, argument) -> {
+          // The outage lasts for the first seven runs.
+          if (runs.incrementAndGet() <= 7 || job.id().equals("bad")) {
+            throw new IOException("refused");
+          }
+        };
+    List<String> ids = List.of("a", "b", "c", "d");
+    ids.forEach(id -> welcome.enqueue(client, SEVEN, job -> job.id(id)));
+    work(
+        client,
+        new Router().on(welcome.attempts(1).backoff(BRIEF, 1, BRIEF), calling, hook),
+        new WorkOptions());
+    for (String id : ids) {
+      assertEquals(State.SUCCEEDED, client.waitForMessage(queue, id, HOUR).state());
+    }
+    welcome.enqueue(client, SEVEN, job -> job.id("bad"));
+    until(
+        "the bad job is dead",
+        () -> {
+          welcome.enqueue(client, SEVEN);
+          return client.getMessage(queue, "bad").state() == State.DEAD;
+        });
+    assertEquals(1, finalErrors.size());
   }
 
   @Test
