@@ -58,6 +58,8 @@ type Delivery struct {
 	takesStart bool
 	// runner is nil unless the message belongs to a registered [Kind].
 	runner atomic.Pointer[runner]
+	// isPutBack is set if the router has snoozed the job without starting it. That is no attempt.
+	isPutBack atomic.Bool
 	// overdue is set if the attempt has timed out while its handler runs on. The channel gets the handler's result.
 	overdue atomic.Pointer[<-chan error]
 

@@ -35,8 +35,8 @@ func outcomeOf(t *testing.T, client *Client, queue, id string) MessageStatus {
 func TestAWaitingMessageIsKeptReplacedAndCancelledByItsID(t *testing.T) {
 	ctx, client := t.Context(), direct(t)
 	queue, date := newQueue(t, client), time.Now().AddDate(1, 0, 0).Truncate(time.Second).UTC()
-	is(t, "the first", must(client.Publish(ctx, queue, Message{ID: "a"})), Published{1, false})
-	is(t, "the second", must(client.Publish(ctx, queue, Message{ID: "a"})), Published{1, true})
+	is(t, "the first", must(client.Publish(ctx, queue, Message{ID: "a"})), Published{1, false, ""})
+	is(t, "the second", must(client.Publish(ctx, queue, Message{ID: "a"})), Published{1, true, ""})
 	check(client.CreateTopic(ctx, "of-"+queue))
 	check(client.CreateBinding(ctx, "of-"+queue, Binding{Queue: queue}))
 	routed := must(client.PublishToTopic(ctx, "of-"+queue, "", Message{ID: "a"}))
@@ -333,12 +333,12 @@ func TestAScheduleWithAnIDRunsOnRequestButNotBesideItsLastRun(t *testing.T) {
 	queue := newQueue(t, client)
 	spec := ScheduleSpec{Cron: "@daily", Queue: queue, Paused: true, Message: Message{ID: "run"}}
 	must(client.EnsureSchedule(ctx, queue, spec))
-	is(t, "the first run", must(client.RunSchedule(ctx, queue)), Published{1, false})
-	is(t, "the second run", must(client.RunSchedule(ctx, queue)), Published{1, true})
+	is(t, "the first run", must(client.RunSchedule(ctx, queue)), Published{1, false, ""})
+	is(t, "the second run", must(client.RunSchedule(ctx, queue)), Published{1, true, ""})
 	spec.Message.Replace = true
 	updated := must(client.EnsureSchedule(ctx, queue, spec)).Spec.Message
 	is(t, "the message", updated.ID == "run" && updated.Replace, true)
-	is(t, "a replacing run", must(client.RunSchedule(ctx, queue)), Published{2, false})
+	is(t, "a replacing run", must(client.RunSchedule(ctx, queue)), Published{2, false, ""})
 }
 
 func TestALongProgressIsCutBetweenCharacters(t *testing.T) {

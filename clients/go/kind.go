@@ -39,6 +39,8 @@ type Kind[T any] struct {
 	config kindConfig
 	// options has the fields that [Kind.With] has set.
 	options Message
+	// omitsID is set by [Kind.WithoutID].
+	omitsID bool
 }
 
 type kindConfig struct {
@@ -122,13 +124,34 @@ func (k Kind[T]) With(options Message) Kind[T] {
 	return k
 }
 
-// Message returns a job without publishing it, for a [Publisher], a [ScheduleSpec] or a test. It has no ID unless
-// [Kind.With] has set one. If the argument has no JSON form, publishing the message fails with InvalidArgument.
+// WithoutID returns a copy of the kind whose jobs have no ID unless [Kind.With] sets one. That saves the server's
+// record of each job, so such a job has no status or result, and cannot be cancelled.
+func (k Kind[T]) WithoutID() Kind[T] {
+	k.omitsID = true
+	return k
+}
+
+// Message returns a job without publishing it, for a [Publisher], a [ScheduleSpec] or a test. If the argument has
+// no JSON form, publishing the message fails with InvalidArgument.
+//
+// Unless [Kind.With] has set an ID, the job gets its DeduplicationID as its ID, or else a random one. So call
+// Message once for each job. In a schedule, a random ID becomes "schedule:" and the schedule's name.
 func (k Kind[T]) Message(arg T) Message {
 	message := k.options
 	message.Kind = k.config.name
 	message.Attributes = map[string]string{"content-type": "application/json"}
 	maps.Copy(message.Attributes, k.options.Attributes)
+	switch {
+	case message.ID != "" || k.omitsID:
+	case message.Replace:
+		// The missing ID is a mistake, which the server reports.
+	case message.DeduplicationID != "":
+		// A duplicate is not stored, so a random ID would name no job.
+		message.ID = message.DeduplicationID
+	default:
+		message.randomID = randomID()
+		message.ID = message.randomID
+	}
 	body, err := encodeCall(arg)
 	message.Body, message.invalid = body, cmp.Or(message.invalid, err)
 	return message
@@ -149,8 +172,8 @@ type Enqueuer interface {
 	EnsureQueue(ctx context.Context, name string, settings ...QueueSetting) error
 }
 
-// Enqueue publishes [Kind.Message] to the kind's queue, with the result and the errors of [Client.Publish]. It
-// creates a missing queue, or fails with PermissionDenied if the token may not do that.
+// Enqueue publishes [Kind.Message] to the kind's queue, with the errors of [Client.Publish]. The result has the
+// job's ID. Enqueue creates a missing queue, or fails with PermissionDenied if the token may not do that.
 func (k Kind[T]) Enqueue(ctx context.Context, client Enqueuer, arg T) (Published, error) {
 	if err := k.config.checkHasQueue(); err != nil {
 		return Published{}, err
@@ -158,13 +181,16 @@ func (k Kind[T]) Enqueue(ctx context.Context, client Enqueuer, arg T) (Published
 	message := k.Message(arg)
 	published, err := client.Publish(ctx, k.config.queue, message)
 	lacksWindow := k.config.window != 0 && hasReason(err, "DEDUPLICATION_DISABLED")
-	if !lacksWindow && !hasReason(err, "QUEUE_NOT_FOUND") {
-		return published, err
+	if lacksWindow || hasReason(err, "QUEUE_NOT_FOUND") {
+		if err := client.EnsureQueue(ctx, k.config.queue, k.config.queueSettings()...); err != nil {
+			return Published{}, err
+		}
+		published, err = client.Publish(ctx, k.config.queue, message)
 	}
-	if err := client.EnsureQueue(ctx, k.config.queue, k.config.queueSettings()...); err != nil {
-		return Published{}, err
+	if err == nil {
+		published.ID = message.ID
 	}
-	return client.Publish(ctx, k.config.queue, message)
+	return published, err
 }
 
 // EnsureSchedule is [Client.EnsureSchedule] for a periodic job of this kind. It creates a missing queue, and
@@ -180,7 +206,7 @@ func (k Kind[T]) EnsureSchedule(
 		return Schedule{}, err
 	}
 	spec.Queue, spec.Message = k.config.queue, k.Message(arg)
-	spec.Message.ID = cmp.Or(spec.Message.ID, "schedule:"+name)
+	spec.Message.ID = cmp.Or(spec.Message.ID, scheduleRunID(name))
 	return client.EnsureSchedule(ctx, name, spec)
 }
 

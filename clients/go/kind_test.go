@@ -122,14 +122,31 @@ func TestAJobCannotWaitForAnUnfinishedJobOfItsOwnQueue(t *testing.T) {
 	is(t, "a wait for a finished job", outcomeOf(t, client, kind.Queue(), "collector").State, StateSucceeded)
 }
 
-func TestAKindsMessageIsACallWithoutAnID(t *testing.T) {
-	kind := NewKind[welcome]("welcome")
+func TestAKindsMessageIsACall(t *testing.T) {
+	kind := NewKind[welcome]("welcome").WithoutID()
 	expected := Message{Kind: "welcome", Body: []byte(`{"args":[{"user_id":7}]}`),
 		Attributes: map[string]string{"content-type": "application/json"}}
 	if message := kind.Message(welcome{UserID: 7}); !reflect.DeepEqual(message, expected) {
 		t.Fatal(message)
 	}
 	is(t, "no argument", string(NewKind[struct{}]("a").Message(struct{}{}).Body), `{"args":[]}`)
+}
+
+func TestAJobGetsItsDeduplicationIDOrARandomOneAndItsScheduleAFixedOne(t *testing.T) {
+	ctx, client := bounded(t), direct(t)
+	kind := NewKind[int]("a", unusedQueue())
+	first, second := must(kind.Enqueue(ctx, client, 1)), must(kind.Enqueue(ctx, client, 1))
+	is(t, "the first job", must(client.GetMessage(ctx, kind.Queue(), first.ID)).Sequence, 1)
+	is(t, "the second job", must(client.GetMessage(ctx, kind.Queue(), second.ID)).Sequence, 2)
+	is(t, "with a deduplication ID", kind.With(Message{DeduplicationID: "d"}).Message(1).ID, "d")
+	is(t, "with both", kind.With(Message{DeduplicationID: "d", ID: "i"}).Message(1).ID, "i")
+	is(t, "with Replace", kind.With(Message{Replace: true}).Message(1).ID, "")
+	is(t, "opted out", kind.WithoutID().With(Message{DeduplicationID: "d"}).Message(1).ID, "")
+
+	spec := ScheduleSpec{Cron: "@yearly", Queue: kind.Queue(), Message: kind.Message(1)}
+	is(t, "in a schedule", must(client.EnsureSchedule(ctx, kind.Queue(), spec)).Spec.Message.ID, "schedule:"+kind.Queue())
+	spec.Message.ID = "own"
+	is(t, "a chosen ID", must(client.EnsureSchedule(ctx, kind.Queue(), spec)).Spec.Message.ID, "own")
 }
 
 func TestWithAddsEveryOptionToACopy(t *testing.T) {
@@ -192,8 +209,8 @@ func TestEnqueueCreatesAMissingQueueIfTheTokenMay(t *testing.T) {
 	is(t, "the code", CodeOf(err), connect.CodePermissionDenied)
 	says(t, err, kind.Queue()+" does not exist", "manage")
 	is(t, "not JSON", CodeOf(errorOf(kind.Enqueue(ctx, client, math.NaN()))), connect.CodeInvalidArgument)
-	is(t, "the first job", must(kind.Enqueue(ctx, client, 1)), Published{1, false})
-	is(t, "the second job", must(kind.Enqueue(ctx, client, 2)), Published{1, true})
+	is(t, "the first job", must(kind.Enqueue(ctx, client, 1)), Published{1, false, "unique"})
+	is(t, "the second job", must(kind.Enqueue(ctx, client, 2)), Published{1, true, "unique"})
 }
 
 func TestAKindDeclaresTheDeduplicationWindowOfItsQueue(t *testing.T) {

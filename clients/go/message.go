@@ -53,6 +53,8 @@ type Message struct {
 
 	// invalid is why [JSON] or a [Kind] could not build the message, or nil.
 	invalid error
+	// randomID is the ID that [Kind.Message] has drawn, or empty.
+	randomID string
 }
 
 // JSON returns a message whose body is the value encoded by [encoding/json], with the attribute content-type

@@ -20,6 +20,8 @@ type Published struct {
 	// Duplicate is true if nothing was stored, because the DeduplicationID was already known, or an unfinished
 	// message has the same ID. Sequence is then the earlier message's.
 	Duplicate bool
+	// ID is the ID of a job from [Kind.Enqueue], for [Client.GetMessage]. Other calls leave it empty.
+	ID string
 }
 
 // Publish publishes one message and returns once it is confirmed. The caller may then reuse its Body and
@@ -65,7 +67,7 @@ func allPublished(results []*bbqv1.PublishResult) (published []Published) {
 }
 
 func toPublished(result *bbqv1.PublishResult) Published {
-	return Published{result.GetSequence(), result.GetDuplicate()}
+	return Published{Sequence: result.GetSequence(), Duplicate: result.GetDuplicate()}
 }
 
 func toQueue(queue string, messages []*bbqv1.Message) *bbqv1.PublishRequest {

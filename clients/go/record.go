@@ -1,6 +1,6 @@
 package bbq
 
-// The log record of a failed attempt, and other log lines about a delivery.
+// The record of an attempt, which is a log line and a sample of a histogram, and other log lines about a delivery.
 //
 // An attempt has at most one record. Its keys and outcomes are the same in all clients.
 
@@ -49,21 +49,31 @@ type attemptRecord struct {
 	failure *report
 }
 
-// log writes the record, unless nothing has failed. The cause of ctx is why an attempt was lost.
-func (r attemptRecord) log(ctx context.Context) {
-	level := slog.LevelWarn
-	switch r.outcome {
-	case outcomeCancelled:
+// write measures the attempt, and logs it if it has failed or belongs to a kind. The cause of ctx is why an
+// attempt was lost.
+func (r attemptRecord) write(ctx context.Context) {
+	if r.outcome == outcomeSnoozed && r.job.isPutBack.Load() {
 		return
-	case outcomeSucceeded, outcomeSnoozed:
-		// An error after the handler's own settlement is reported nowhere else.
-		if r.failure == nil || r.failure.snooze != nil || r.job.CancelRequested() {
-			return
-		}
-	case outcomeDead:
-		level = slog.LevelError
 	}
-	attrs := append(r.job.logAttrs(), "duration_ms", r.duration.Milliseconds(), "outcome", string(r.outcome))
+	r.job.client.telemetry.measure(ctx, r)
+	// An error after the handler's own settlement is reported nowhere else.
+	hasError := r.failure != nil && r.failure.snooze == nil && !r.job.CancelRequested()
+	switch {
+	case r.outcome == outcomeDead:
+		r.logFailure(ctx, slog.LevelError)
+	case r.outcome == outcomeRetrying || r.outcome == outcomeLost || hasError:
+		r.logFailure(ctx, slog.LevelWarn)
+	case r.job.runner.Load() != nil && r.job.logger().Enabled(ctx, slog.LevelInfo):
+		r.job.logger().InfoContext(ctx, "bbq: an attempt ended", r.logAttrs()...)
+	}
+}
+
+func (r attemptRecord) logAttrs() []any {
+	return append(r.job.logAttrs(), "duration_ms", r.duration.Milliseconds(), "outcome", string(r.outcome))
+}
+
+func (r attemptRecord) logFailure(ctx context.Context, level slog.Level) {
+	attrs := r.logAttrs()
 	if r.failure != nil {
 		attrs = append(attrs, r.failure.logAttrs()...)
 	} else if r.outcome == outcomeLost {

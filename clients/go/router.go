@@ -77,6 +77,7 @@ func (r *Router) waitForOtherWorker(ctx context.Context, job *Delivery, logLine 
 	if r.shouldLog(job.Kind) {
 		job.logger().ErrorContext(ctx, logLine, "queue", job.Queue, "task", job.Kind, "error", problem)
 	}
+	job.isPutBack.Store(true)
 	return Snooze(min(max(waited/10, unknownKindSnoozeMin), unknownKindSnoozeMax))
 }
 

@@ -210,6 +210,7 @@ func (r *runner) attempt(ctx context.Context, job *Delivery, handler func(contex
 			job.logger().ErrorContext(ctx, "bbq: a job waits for an earlier attempt that still runs; "+
 				"restart the worker if that hangs", job.logAttrs()...)
 		}
+		job.isPutBack.Store(true)
 		return predecessorSnooze
 	}
 	run := func(ctx context.Context) error {

@@ -11,6 +11,9 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
+// idBytesMax is the server's limit on a [Message.ID].
+const idBytesMax = 256
+
 // ScheduleSpec is the configuration of a schedule.
 type ScheduleSpec struct {
 	// Cron has five fields: minute, hour, day of month, month and day of week. A sixth in front gives the
@@ -89,6 +92,10 @@ func toSchedule(wire *bbqv1.Schedule) Schedule {
 // It needs the permission manage, and fails with QUEUE_NOT_FOUND or TOO_MANY_SCHEDULES. A bad cron line or zone is
 // InvalidArgument.
 func (c *Client) EnsureSchedule(ctx context.Context, name string, spec ScheduleSpec) (Schedule, error) {
+	// A random ID would change at each start of the program, and let two runs overlap.
+	if spec.Message.ID != "" && spec.Message.ID == spec.Message.randomID {
+		spec.Message.ID = scheduleRunID(name)
+	}
 	wire, err := spec.wire()
 	if err != nil {
 		return Schedule{}, err
@@ -97,6 +104,9 @@ func (c *Client) EnsureSchedule(ctx context.Context, name string, spec ScheduleS
 		&bbqv1.UpdateScheduleRequest{Name: name, Spec: wire, AllowMissing: true})
 	return toSchedule(response.GetSchedule()), err
 }
+
+// scheduleRunID returns the default ID of a schedule's runs.
+func scheduleRunID(name string) string { return truncate("schedule:"+name, idBytesMax) }
 
 // PauseSchedule stops a schedule until [Client.ResumeSchedule]. It fails with SCHEDULE_NOT_FOUND if there is none.
 func (c *Client) PauseSchedule(ctx context.Context, name string) (Schedule, error) {
@@ -142,7 +152,7 @@ func (c *Client) ListSchedules(ctx context.Context, queue string) ([]Schedule, e
 // there is none.
 func (c *Client) RunSchedule(ctx context.Context, name string) (Published, error) {
 	response, err := c.Admin.RunSchedule(ctx, &bbqv1.RunScheduleRequest{Name: name})
-	return Published{response.GetSequence(), response.GetDuplicate()}, err
+	return Published{Sequence: response.GetSequence(), Duplicate: response.GetDuplicate()}, err
 }
 
 // DeleteSchedule deletes a schedule; its messages stay. It fails with SCHEDULE_NOT_FOUND if there is none.

@@ -7,8 +7,10 @@ import (
 	"context"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 
 	"go.opentelemetry.io/otel"
+	"go.opentelemetry.io/otel/metric"
 	"go.opentelemetry.io/otel/propagation"
 	"go.opentelemetry.io/otel/trace"
 )
@@ -31,12 +33,16 @@ func WithPropagator(propagator propagation.TextMapPropagator) ConnectOption {
 	return func(opts *connectOptions) { opts.telemetry.ownPropagator = propagator }
 }
 
-// telemetry has a client's logger, tracer provider and propagator.
+// telemetry has a client's logger, providers and propagator.
 type telemetry struct {
 	// Each of these is nil if the global applies.
-	ownLogger     *slog.Logger
-	ownProvider   trace.TracerProvider
-	ownPropagator propagation.TextMapPropagator
+	ownLogger        *slog.Logger
+	ownProvider      trace.TracerProvider
+	ownPropagator    propagation.TextMapPropagator
+	ownMeterProvider metric.MeterProvider
+
+	// durations is nil until a worker has found a meter provider.
+	durations atomic.Pointer[metric.Float64Histogram]
 
 	propagatorCheck, fullMessageWarning sync.Once
 }

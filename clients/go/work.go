@@ -94,6 +94,7 @@ func (c *Client) work(ctx context.Context, handlers map[string]Handler, router *
 			return fmt.Errorf("QueueConcurrency names the queue %q, which has no handler", queue)
 		}
 	}
+	c.telemetry.findMeterProvider()
 	w := &worker{grace: opts.grace, telemetry: c.telemetry}
 	for queue, handler := range handlers {
 		wrapped, err := wrap(handler, opts.middleware)
@@ -354,7 +355,7 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 	default:
 		record.outcome = outcomeAfter(job, result)
 	}
-	record.log(ctx)
+	record.write(ctx)
 	if !isLost {
 		job.settleLater(ctx, result)
 	}

@@ -55,10 +55,28 @@ async fn an_enqueue_creates_its_queue_and_applies_its_options() {
     assert_eq!(details.status.state(), JobState::Scheduled);
     let Message { kind, body, priority, attributes, .. } = details.message.unwrap();
     assert_eq!((&*kind, &body[..], priority, &*attributes["a"]), ("double", &br#"{"args":[7]}"#[..], 3, "b"));
-    assert_eq!(DOUBLE.message(&7).unwrap().id, "");
 
     let not_json = Kind::new("measure").queue("other").enqueue(client, &f64::NAN).await;
     assert!(matches!(not_json, Err(Error::InvalidArgument(_))), "{not_json:?}");
+}
+
+#[tokio::test]
+async fn a_job_gets_its_deduplication_id_or_a_random_one_and_its_schedule_a_fixed_one() {
+    let server = server().await;
+    let client = server.client();
+    for sequence in [1, 2] {
+        let job = DOUBLE.enqueue(client, &7).await.unwrap();
+        assert_eq!(client.get_message("tasks", &job.id).await.unwrap().sequence, sequence);
+    }
+    let job = || DOUBLE.message(&7).unwrap();
+    assert_eq!(job().deduplication_id("d").id, "d");
+    assert_eq!(job().id("i").deduplication_id("d").replace().id, "i");
+    assert_eq!(job().replace().id, "");
+    assert_eq!(job().id("").deduplication_id("d").id, "");
+
+    let spec = ScheduleSpec::new("@yearly", "tasks").with_message(job());
+    let schedule = client.ensure_schedule("s", spec).await.unwrap();
+    assert_eq!(schedule.spec.unwrap().message.unwrap().id, "schedule:s");
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 #[cfg(feature = "opentelemetry")]
 use opentelemetry::{
+    metrics::MeterProvider,
     propagation::TextMapPropagator,
     trace::{Tracer, TracerProvider},
 };
@@ -141,6 +142,16 @@ impl Client {
     {
         let mut client = self.clone();
         client.rpc.tracing.set_provider(provider);
+        client
+    }
+
+    /// A clone whose workers add each attempt to the histogram `messaging.process.duration` of `provider`. The
+    /// default is OpenTelemetry's global meter provider at a worker's start.
+    #[cfg(feature = "opentelemetry")]
+    #[must_use]
+    pub fn with_meter_provider(&self, provider: &impl MeterProvider) -> Self {
+        let mut client = self.clone();
+        client.rpc.tracing.set_meter_provider(provider);
         client
     }
 

@@ -8,6 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 
+use crate::message::random_job_id;
 use crate::{Client, Error, Kind, Message, Published, call};
 
 /// A job with its options, created by [`Kind::enqueue`]. Awaiting it publishes the job.
@@ -18,6 +19,17 @@ pub struct Enqueue {
     message: Result<Message, Error>,
 }
 
+/// The result of [`Kind::enqueue`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Enqueued {
+    /// The job's id, for [`Client::get_message`]. Empty if the caller has set an empty one.
+    pub id: String,
+    /// See [`Published::sequence`].
+    pub sequence: u64,
+    /// See [`Published::duplicate`].
+    pub duplicate: bool,
+}
+
 impl<A: Serialize> Kind<A> {
     /// Publishes a job to the kind's queue, and creates that queue with default settings if it is missing.
     ///
@@ -25,7 +37,8 @@ impl<A: Serialize> Kind<A> {
     /// # async fn example(client: bbq_client::Client) -> Result<(), bbq_client::Error> {
     /// const REMIND: bbq_client::Kind<i64> = bbq_client::Kind::new("remind").queue("shop");
     ///
-    /// REMIND.enqueue(&client, &7).await?;
+    /// let job = REMIND.enqueue(&client, &7).await?;
+    /// println!("{:?}", client.get_message("shop", &job.id).await?.state());
     /// REMIND.enqueue(&client, &8).id("remind-8").delay(std::time::Duration::from_secs(60)).await?;
     /// # Ok(())
     /// # }
@@ -38,13 +51,17 @@ impl<A: Serialize> Kind<A> {
         Enqueue { client: client.clone(), queue: self.queue_name(), message }
     }
 
-    /// Returns a job's message without publishing it, for a publisher or a schedule. The message has no id, and
-    /// its body is `{"args":[ARGUMENT]}`, or `{"args":[]}` for `()` or an empty struct.
+    /// Returns a job's message without publishing it, for a publisher or a schedule. Its body is
+    /// `{"args":[ARGUMENT]}`, or `{"args":[]}` for `()` or an empty struct.
+    ///
+    /// The message has a random id, so call this once for each job. [`Message::deduplication_id()`] takes the
+    /// place of that id, and in a schedule it becomes `schedule:NAME`. `.id("")` saves the server's record of the
+    /// job, which then has no status or result.
     ///
     /// # Errors
     /// Those of [`Message::json`].
     pub fn message(&self, argument: &A) -> Result<Message, Error> {
-        Ok(call::encode(argument)?.kind(self.name()))
+        Ok(call::encode(argument)?.kind(self.name()).id(random_job_id()))
     }
 }
 
@@ -74,22 +91,24 @@ message_options! {
 }
 
 impl Enqueue {
-    async fn run(self) -> Result<Published, Error> {
+    async fn run(self) -> Result<Enqueued, Error> {
         let Self { client, queue, message } = self;
         let message = message?;
-        match client.publish(queue, message.clone()).await {
+        let id = message.id.clone();
+        let Published { sequence, duplicate } = match client.publish(queue, message.clone()).await {
             Err(error) if error.reason() == Some("QUEUE_NOT_FOUND") => {
                 client.ensure_queue(queue).await?;
-                client.publish(queue, message).await
+                client.publish(queue, message).await?
             }
-            result => result,
-        }
+            result => result?,
+        };
+        Ok(Enqueued { id, sequence, duplicate })
     }
 }
 
 impl IntoFuture for Enqueue {
-    type Output = Result<Published, Error>;
-    type IntoFuture = BoxFuture<'static, Result<Published, Error>>;
+    type Output = Result<Enqueued, Error>;
+    type IntoFuture = BoxFuture<'static, Result<Enqueued, Error>>;
 
     fn into_future(self) -> Self::IntoFuture {
         self.run().boxed()

@@ -122,7 +122,7 @@ impl Next {
             let log = |outcome, error: Option<&str>, stack: Option<&str>| {
                 // The handler's own settlement takes precedence.
                 let outcome = handle.settled().map_or(outcome, |own| Outcome::of(&handle, own));
-                Record { handle: &handle, id: &id, duration: started.elapsed(), outcome, error, stack }.log();
+                Record { handle: &handle, id: &id, duration: started.elapsed(), outcome, error, stack }.write();
             };
             let mut failure = None;
             let disposition = match result {
@@ -138,7 +138,7 @@ impl Next {
                     Disposition::Nack(nack)
                 }
                 // `cancel_on_drop` stops what the handler has spawned. The worker nacks once that has ended.
-                _ if handle.is_cancel_requested() => return,
+                _ if handle.is_cancel_requested() => return log(Outcome::Cancelled, None, None),
                 // A cancelled handler may have returned unfinished, so its result settles nothing.
                 _ => {
                     let (kind, cause) = if shutdown.is_cancelled() {

@@ -85,7 +85,7 @@ pub use admin::{Page, PageRequest, Responses};
 pub use client::{Client, DEADLINE};
 pub use connection::{Channel, Protocol};
 pub use delivery::{Delivery, PROGRESS_BYTES_MAX, RESULT_BYTES_MAX};
-pub use enqueue::Enqueue;
+pub use enqueue::{Enqueue, Enqueued};
 pub use ensure::EnsureQueue;
 pub use environment::{PROFILE_PATH, PROFILE_VARIABLE, ProfileSource};
 pub use error::{CallError, Error, PublishCounts, ReceiptFailure};

@@ -3,11 +3,16 @@
 //! The limits in the field documentation are checked by the server, not here.
 
 use std::collections::HashMap;
+use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
 use crate::proto;
+
+/// The end of each random id of this process. It tells those ids from the application's, because a `Message` has
+/// only public fields, and no place for a flag.
+static RANDOM_ID_SUFFIX: LazyLock<String> = LazyLock::new(|| format!("{:08x}", rand::random::<u32>()));
 
 /// A message: a body, attributes and delivery options. Strings and byte buffers convert into it.
 ///
@@ -121,6 +126,10 @@ impl Message {
     #[must_use]
     pub fn deduplication_id(mut self, id: impl Into<String>) -> Self {
         self.deduplication_id = id.into();
+        // A duplicate is not stored, so a random id would name no job.
+        if is_random_job_id(&self.id) && !self.deduplication_id.is_empty() {
+            self.id.clone_from(&self.deduplication_id);
+        }
         self
     }
 
@@ -135,6 +144,10 @@ impl Message {
     #[must_use]
     pub fn replace(mut self) -> Self {
         self.replace = true;
+        // A random id would replace nothing. The server reports a missing one.
+        if is_random_job_id(&self.id) {
+            self.id.clear();
+        }
         self
     }
 }
@@ -200,6 +213,15 @@ impl From<proto::Message> for Message {
             deduplication_id: message.deduplication_id,
         }
     }
+}
+
+/// The default id of a kind's job: 32 hexadecimal digits.
+pub(crate) fn random_job_id() -> String {
+    format!("{:024x}{}", rand::random::<u128>() >> 32, *RANDOM_ID_SUFFIX)
+}
+
+pub(crate) fn is_random_job_id(id: &str) -> bool {
+    id.len() == 32 && id.ends_with(&*RANDOM_ID_SUFFIX)
 }
 
 /// Converts to a protobuf duration, saturating on overflow.

@@ -1,6 +1,7 @@
 //! No-op versions of everything in `spans.rs`, used without the `opentelemetry` feature.
 
 use std::fmt::Display;
+use std::time::Duration;
 
 use tonic::metadata::MetadataMap;
 
@@ -43,6 +44,10 @@ impl Span {
 
 impl Tracing {
     pub(crate) const GLOBAL: Self = Self;
+
+    pub(crate) fn find_meter_provider(&mut self) {}
+
+    pub(crate) fn measure(&self, _: &str, _: &str, _: &str, _: Duration) {}
 
     pub(crate) fn start_send(&self, _: &str, _: &mut [proto::Message], _: bool) -> Span {
         Span

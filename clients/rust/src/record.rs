@@ -1,6 +1,7 @@
-//! The log record of a failed attempt. Its keys and outcomes are the same in all clients.
+//! The record of an attempt: a log line, and a sample of a histogram. Its keys and outcomes are the same in all
+//! clients.
 //!
-//! A `tracing` subscriber gets the keys as fields. Without one, the record goes to standard error in logfmt.
+//! A `tracing` subscriber gets the keys as fields. Without one, the record of a failure goes to standard error in logfmt.
 
 use std::fmt;
 use std::time::Duration;
@@ -56,11 +57,16 @@ pub(crate) struct Record<'a> {
 }
 
 impl Record<'_> {
-    /// Writes the record, unless nothing has failed.
-    pub(crate) fn log(&self) {
+    /// Measures the attempt, and logs it if it has failed or belongs to a kind.
+    pub(crate) fn write(&self) {
+        if self.outcome == Outcome::Snoozed && self.handle.is_put_back() {
+            return;
+        }
+        let AckHandle { source, kind, failure_policy, .. } = self.handle;
+        source.tracing().measure(source.queue(), kind, self.outcome.name(), self.duration);
         // The target and level of an event must be constants.
         macro_rules! emit {
-            ($target:literal, $level:expr) => {
+            ($target:literal, $level:expr, $text:literal) => {
                 tracing::event!(
                     target: $target,
                     $level,
@@ -73,18 +79,23 @@ impl Record<'_> {
                     outcome = self.outcome.name(),
                     error = self.error,
                     stack = self.stack.map(tracing::field::display),
-                    "a handler failed"
+                    $text
                 )
             };
         }
         match self.outcome {
             // An error after the handler's own settlement is reported nowhere else.
-            Outcome::Succeeded | Outcome::Snoozed | Outcome::Cancelled if self.error.is_none() => {}
+            Outcome::Succeeded | Outcome::Snoozed | Outcome::Cancelled if self.error.is_none() => {
+                // Only the job of a kind has a failure policy.
+                if failure_policy.get().is_some() {
+                    emit!("bbq_client::attempt::ended", Level::INFO, "an attempt ended");
+                }
+            }
             _ if !warnings::has_subscriber() => warnings::print(&self.to_string()),
-            Outcome::Lost => emit!("bbq_client::attempt::lost", Level::WARN),
-            Outcome::Dead => emit!("bbq_client::attempt::failed", Level::ERROR),
+            Outcome::Lost => emit!("bbq_client::attempt::lost", Level::WARN, "a handler failed"),
+            Outcome::Dead => emit!("bbq_client::attempt::failed", Level::ERROR, "a handler failed"),
             Outcome::Retrying | Outcome::Succeeded | Outcome::Snoozed | Outcome::Cancelled => {
-                emit!("bbq_client::attempt::failed", Level::WARN);
+                emit!("bbq_client::attempt::failed", Level::WARN, "a handler failed");
             }
         }
     }

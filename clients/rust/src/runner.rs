@@ -206,6 +206,7 @@ impl Runner {
                 "{label} waits for an earlier attempt that still runs; restart the worker if that hangs"
             );
             self.waiting.log(&job, &text);
+            job.handle().put_back();
             return Err(Snooze::new(PREDECESSOR_SNOOZE).into());
         }
         let handle = Arc::clone(job.handle());
@@ -298,6 +299,7 @@ impl WaitingJobs {
             return format!("{problem}; {remedy}").into();
         }
         self.log(job, &format!("{problem}; such jobs wait up to an hour for a newer worker"));
+        job.handle().put_back();
         Snooze::new((waited / 10).clamp(SNOOZE_MIN, SNOOZE_MAX)).into()
     }
 

@@ -4,9 +4,13 @@
 //! after a lost connection.
 
 use crate::admin::{collect_pages, require_field};
+use crate::message::{is_random_job_id, truncate};
 use crate::proto::{self, Schedule, ScheduleSpec};
 use crate::rpc::call;
 use crate::{Client, Error, Message, Page, PageRequest, Published};
+
+/// The server's limit on a message's id.
+const ID_BYTES_MAX: usize = 256;
 
 impl ScheduleSpec {
     /// Publishes an empty message to `queue` at the times of `cron`, in UTC. The fields of `cron` are minute,
@@ -186,14 +190,24 @@ impl Client {
     }
 }
 
+/// Replaces a job's random id, which would change at each start of the program, and let two runs overlap.
+fn with_fixed_id(name: &str, mut spec: ScheduleSpec) -> ScheduleSpec {
+    if let Some(message) = &mut spec.message
+        && is_random_job_id(&message.id)
+    {
+        message.id = truncate(&format!("schedule:{name}"), ID_BYTES_MAX).to_owned();
+    }
+    spec
+}
+
 fn create_request(name: &str, spec: ScheduleSpec) -> proto::CreateScheduleRequest {
-    proto::CreateScheduleRequest { name: name.to_owned(), spec: Some(spec), validate_only: false }
+    proto::CreateScheduleRequest { name: name.to_owned(), spec: Some(with_fixed_id(name, spec)), validate_only: false }
 }
 
 fn update_request(name: &str, spec: ScheduleSpec, mask: Vec<String>) -> proto::UpdateScheduleRequest {
     proto::UpdateScheduleRequest {
         name: name.to_owned(),
-        spec: Some(spec),
+        spec: Some(with_fixed_id(name, spec)),
         update_mask: Some(prost_types::FieldMask { paths: mask }),
         validate_only: false,
         allow_missing: false,

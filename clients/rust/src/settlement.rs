@@ -144,6 +144,7 @@ pub(crate) struct AckHandle {
     settled: OnceLock<Settled>,
     has_invalid_nack: AtomicBool,
     is_abandoned: AtomicBool,
+    is_put_back: AtomicBool,
     is_released: AtomicBool,
 }
 
@@ -172,8 +173,18 @@ impl AckHandle {
             settled: OnceLock::new(),
             has_invalid_nack: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
+            is_put_back: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
         }
+    }
+
+    /// Notes that the router snoozes the job without having started it. That is no attempt.
+    pub(crate) fn put_back(&self) {
+        self.is_put_back.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_put_back(&self) -> bool {
+        self.is_put_back.load(Ordering::Relaxed)
     }
 
     /// Starts an ack or nack whose result is awaited.

@@ -1,17 +1,19 @@
-//! OpenTelemetry spans, and trace context propagation in message attributes. See "Tracing" in
-//! docs/reference/protocol.md.
+//! OpenTelemetry spans, the histogram of attempts, and trace context propagation in message attributes. See
+//! "Tracing" in docs/reference/protocol.md.
 //!
 //! Background work such as extending leases has no span. Without the `opentelemetry` feature, `no_spans.rs`
 //! replaces this module with no-ops.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use std::{collections::HashMap, fmt::Display};
 
 use opentelemetry::{
     Context, KeyValue,
     context::{FutureExt as _, WithContext},
     global::{self, BoxedTracer},
+    metrics::{Histogram, MeterProvider},
     propagation::{Injector, TextMapPropagator},
     trace::{
         Link, Span as _, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt as _, Tracer,
@@ -27,6 +29,8 @@ const ATTRIBUTES_MAX: usize = 64;
 /// The server's limit on the total size of a message's attributes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 const TRACER_NAME: &str = "bbq_client";
+/// The upper bounds of the histogram's buckets, in seconds.
+const BUCKETS: [f64; 15] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0];
 
 /// Whether a global tracer provider has been seen. The API has no way to ask.
 static HAS_PROVIDER: AtomicBool = AtomicBool::new(false);
@@ -38,6 +42,8 @@ static HAS_WARNED: AtomicBool = AtomicBool::new(false);
 pub(crate) struct Tracing {
     tracer: Option<Arc<BoxedTracer>>,
     propagator: Option<Arc<dyn TextMapPropagator + Send + Sync>>,
+    /// `None` until a provider is set, or a worker has looked up the global one.
+    durations: Option<Arc<Histogram<f64>>>,
 }
 
 /// The trace span of one operation. Dropping it also ends it.
@@ -111,7 +117,37 @@ impl Span {
 }
 
 impl Tracing {
-    pub(crate) const GLOBAL: Self = Self { tracer: None, propagator: None };
+    pub(crate) const GLOBAL: Self = Self { tracer: None, propagator: None, durations: None };
+
+    pub(crate) fn set_meter_provider(&mut self, provider: &(impl MeterProvider + ?Sized)) {
+        let meter = provider.meter(TRACER_NAME);
+        let histogram = meter
+            .f64_histogram("messaging.process.duration")
+            .with_unit("s")
+            .with_description("Duration of an attempt.")
+            .with_boundaries(BUCKETS.into());
+        self.durations = Some(Arc::new(histogram.build()));
+    }
+
+    /// Falls back on the global meter provider.
+    pub(crate) fn find_meter_provider(&mut self) {
+        if self.durations.is_none() {
+            self.set_meter_provider(&*global::meter_provider());
+        }
+    }
+
+    /// Adds an attempt to the histogram.
+    pub(crate) fn measure(&self, queue: &str, kind: &str, outcome: &'static str, duration: Duration) {
+        let Some(durations) = &self.durations else { return };
+        let mut attributes = vec![
+            KeyValue::new("messaging.system", "bbq"),
+            KeyValue::new("messaging.operation.name", "process"),
+            KeyValue::new("messaging.destination.name", queue.to_owned()),
+            KeyValue::new("messaging.bbq.outcome", outcome),
+        ];
+        attributes.extend(kind_attribute(kind));
+        durations.record(duration.as_secs_f64(), &attributes);
+    }
 
     pub(crate) fn set_provider<P>(&mut self, provider: &P)
     where

@@ -103,6 +103,8 @@ impl Worker {
         let changed = Arc::new(Notify::new());
         let leave = CancellationToken::new();
         settings.request.session = random_id();
+        let mut client = client.clone();
+        client.rpc.tracing.find_meter_provider();
         let open = |(queue, handler)| {
             let request = settings.request_for(queue);
             let free_slots = request.concurrency;
@@ -114,7 +116,7 @@ impl Worker {
                 settlement_deadline: None,
                 settles_each: true,
             };
-            let (session, task) = Session::spawn(client, options, owner);
+            let (session, task) = Session::spawn(&client, options, owner);
             Queue { session, task, handler, free_slots, stuck_since: None, stuck: None }
         };
         Self {

@@ -10,6 +10,8 @@ mod errors;
 mod fake;
 mod http3;
 mod kinds;
+#[cfg(feature = "opentelemetry")]
+mod metrics;
 mod modules;
 mod polling;
 mod ports;

@@ -1,4 +1,4 @@
-//! A failed attempt ends in one log record.
+//! A failed attempt, and every attempt of a kind, ends in one log record.
 
 #![expect(clippy::disallowed_methods, reason = "the router compares publish times with the wall clock")]
 
@@ -55,6 +55,18 @@ async fn a_handlers_own_settlement_decides_the_outcome() {
 async fn a_success_and_a_snooze_are_silent() {
     assert_eq!(log_of(job().run(async |_| Ok::<_, Permanent>(()))).await, "");
     assert_eq!(log_of(job().last_attempt().run(async |_| Err(Snooze::new(Duration::ZERO)))).await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kinds_success_has_a_record_but_a_job_of_another_version_has_none() {
+    let router = Router::new().handle(Kind::new("greet"), async |_, ()| Ok::<_, Permanent>(()));
+    let handler = router.into_handler();
+    let fields = r#"queue="mails" task="greet" id="a\nb" sequence=7 attempt=2 duration_ms=0"#;
+    let expected = format!(r#"INFO an attempt ended {fields} outcome="succeeded""#);
+    assert_eq!(log_of(job().run(handler.clone())).await, expected);
+    let newer = TestDelivery::new(Message::new(r#"{"args":[7]}"#).kind("greet"));
+    let log = log_of(newer.published_at(SystemTime::now()).run(handler)).await;
+    assert!(log.contains("cannot take") && !log.contains("outcome"), "{log}");
 }
 
 #[tokio::test]

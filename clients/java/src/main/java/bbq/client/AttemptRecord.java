@@ -6,7 +6,7 @@ import java.util.regex.Pattern;
 import tools.jackson.core.io.JsonStringEncoder;
 
 /**
- * The log record of a failed attempt, in logfmt. Its keys and outcomes are the same in all clients.
+ * The record of an attempt: a log line in logfmt, and a sample of a histogram. Its keys and outcomes are the same in all clients.
  *
  * @param failure what the handler has thrown, or null
  * @param nack the nack for {@code failure}, or null
@@ -20,19 +20,27 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
     CANCELLED,
     RETRYING,
     LOST,
-    DEAD
+    DEAD;
+
+    private final String label = name().toLowerCase(Locale.ROOT);
   }
 
-  /** Writes the record, unless nothing has failed. */
-  void log() {
+  /** Measures the attempt, and logs it if it has failed or belongs to a {@link Kind}. */
+  void write() {
     Outcome outcome = outcome();
+    if (outcome == Outcome.SNOOZED && delivery.isPutBack()) {
+      return;
+    }
+    delivery.origin().tracing().measure(delivery, duration, outcome.label);
     // An error after the handler's own ack is reported nowhere else. One after a cancel request is
     // expected.
     boolean hasError = nack != null && !nack.snooze() && !delivery.isCancelledByCaller();
     if (outcome == Outcome.DEAD) {
-      delivery.log().error(line(outcome), failure);
+      delivery.log().error(line(outcome) + error(), failure);
     } else if (outcome == Outcome.RETRYING || outcome == Outcome.LOST || hasError) {
-      delivery.log().warn(line(outcome), failure);
+      delivery.log().warn(line(outcome) + error(), failure);
+    } else if (delivery.kindAttempt() != null) {
+      delivery.log().info(() -> line(outcome));
     }
   }
 
@@ -69,8 +77,11 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
         + " duration_ms="
         + duration.toMillis()
         + " outcome="
-        + outcome.name().toLowerCase(Locale.ROOT)
-        + (failure == null ? "" : " error=" + quote(Failures.headline(failure)));
+        + outcome.label;
+  }
+
+  private String error() {
+    return failure == null ? "" : " error=" + quote(Failures.headline(failure));
   }
 
   private static String quote(String value) {

@@ -248,7 +248,7 @@ public final class Client implements AutoCloseable {
     UpdateScheduleRequest request =
         UpdateScheduleRequest.newBuilder()
             .setName(name)
-            .setSpec(spec.wire())
+            .setSpec(spec.wire(name))
             .setAllowMissing(true)
             .build();
     return admin(calls -> calls.updateSchedule(request)).getSchedule();

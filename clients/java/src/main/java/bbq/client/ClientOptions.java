@@ -36,7 +36,7 @@ public final class ClientOptions {
   }
 
   /**
-   * Returns a copy that uses the tracer provider and the propagators of {@code instance}. {@code
+   * Returns a copy that uses the tracer and meter providers and the propagators of {@code instance}. {@code
    * OpenTelemetry.noop()} turns tracing off.
    */
   public ClientOptions openTelemetry(OpenTelemetry instance) {

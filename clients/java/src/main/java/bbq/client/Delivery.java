@@ -52,6 +52,9 @@ public final class Delivery {
   /** Null unless a router has found a {@link Kind} for the message. */
   private volatile KindAttempt<?> kindAttempt;
 
+  /** Whether a router has snoozed the job without starting it. That is no attempt. */
+  private volatile boolean isPutBack;
+
   private volatile ByteString result = ByteString.EMPTY;
   private volatile ByteString progress = ByteString.EMPTY;
 
@@ -390,6 +393,16 @@ public final class Delivery {
 
   void setTimedOut(boolean timedOut) {
     isTimedOut = timedOut;
+  }
+
+  /** Returns the snooze for a job that a router cannot start yet. */
+  Snooze putBack(Duration delay) {
+    isPutBack = true;
+    return new Snooze(delay);
+  }
+
+  boolean isPutBack() {
+    return isPutBack;
   }
 
   KindAttempt<?> kindAttempt() {

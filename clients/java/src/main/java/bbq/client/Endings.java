@@ -230,7 +230,7 @@ final class Endings {
    * Logs an attempt and settles its message. {@code failure} and {@code nack} are null for an ack.
    */
   static void settle(Delivery delivery, Throwable failure, Nack nack, Duration duration) {
-    new AttemptRecord(delivery, duration, failure, nack).log();
+    new AttemptRecord(delivery, duration, failure, nack).write();
     if (delivery.isLost()) {
       // The server has taken the message back, or will when the lease expires or the session ends.
       return;

@@ -172,12 +172,17 @@ public final class Kind<T> {
   }
 
   /**
-   * Returns a job as a message without an id, for a {@link Publisher}, a schedule or a test.
+   * Returns a job as a message, for a {@link Publisher}, a schedule or a test.
+   *
+   * <p>Unless you set an {@link Message#id(String) id}, the job gets its deduplication id as its
+   * id, or else a random one. So call this once for each job. In a schedule, a random id becomes
+   * {@code schedule:NAME}. An empty id saves the server's record of the job, which then has no
+   * status or result.
    *
    * @throws IllegalArgumentException if the argument is not JSON, or a worker could not read it
    */
   public Message message(T argument) {
-    return Message.of(
+    return Message.ofJob(
         bbq.v1.Message.newBuilder()
             .setKind(name)
             .setBody(codec.encode(argument))
@@ -186,7 +191,7 @@ public final class Kind<T> {
   }
 
   /**
-   * Publishes a job, and waits for the confirmation. A missing queue is created with default
+   * Publishes a job, and waits for the confirmation, which has the job's id. A missing queue is created with default
    * settings, which needs the permission {@code manage}. Throws like {@link #message} and {@link
    * Client#publish(String, Message)}.
    */
@@ -201,14 +206,14 @@ public final class Kind<T> {
   public Published enqueue(Client client, T argument, UnaryOperator<Message> options) {
     Message message = Objects.requireNonNull(options.apply(message(argument)), "message");
     try {
-      return client.publish(queue(), message);
+      return client.publish(queue(), message).withId(message.id());
     } catch (CallException error) {
       if (!error.hasReason("QUEUE_NOT_FOUND")) {
         throw error;
       }
     }
     client.ensureQueue(queue);
-    return client.publish(queue, message);
+    return client.publish(queue, message).withId(message.id());
   }
 
   KindCodec<T> codec() {

@@ -3,6 +3,7 @@ package bbq.client;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.util.HexFormat;
+import java.util.function.Supplier;
 import java.util.regex.Pattern;
 
 /**
@@ -26,6 +27,14 @@ final class Log {
 
   Log(Logger logger) {
     this.logger = logger;
+  }
+
+  /** Never writes to standard error instead, where the application could not turn it off. */
+  void info(Supplier<String> message) {
+    Logger target = target();
+    if (target.isLoggable(Level.INFO)) {
+      target.log(Level.INFO, escape(message.get()));
+    }
   }
 
   void warn(String message) {
@@ -52,12 +61,15 @@ final class Log {
                 : "\\\\u" + HexFormat.of().toHexDigits(control.group().charAt(0)));
   }
 
+  private Logger target() {
+    return logger == null ? System.getLogger("bbq.client") : logger;
+  }
+
   private void log(Level level, String text, Throwable thrown) {
     String message = escape(text);
     Throwable error = thrown == null ? null : Failures.printable(thrown);
     if (!Threads.isJvmExiting()) {
-      Logger target = logger == null ? System.getLogger("bbq.client") : logger;
-      target.log(level, message, error);
+      target().log(level, message, error);
       return;
     }
     System.err.println("bbq: " + message);

@@ -19,8 +19,41 @@ import tools.jackson.core.type.TypeReference;
 public final class Message {
   private final bbq.v1.Message wire;
 
+  /** Null unless this is the job of a {@link Kind}, and the application has not chosen its id. */
+  private final String randomId;
+
   private Message(bbq.v1.Message wire) {
+    this(wire, null);
+  }
+
+  private Message(bbq.v1.Message wire, String randomId) {
     this.wire = wire;
+    this.randomId = randomId;
+  }
+
+  /** Returns the job of a {@link Kind}, which has a default id until {@link #id(String)}. */
+  static Message ofJob(bbq.v1.Message wire) {
+    return new Message(wire, RandomId.generate()).with(wire);
+  }
+
+  /** Returns a copy with these fields, and with the default id that suits them. */
+  private Message with(bbq.v1.Message changed) {
+    if (randomId == null) {
+      return new Message(changed);
+    }
+    String id = randomId;
+    if (changed.getIfExists() == IfExists.IF_EXISTS_REPLACE) {
+      // The missing id is a mistake, which the server reports.
+      id = "";
+    } else if (!changed.getDeduplicationId().isEmpty()) {
+      // A duplicate is not stored, so a random id would name no job.
+      id = changed.getDeduplicationId();
+    }
+    return new Message(changed.toBuilder().setId(id).build(), randomId);
+  }
+
+  boolean hasRandomId() {
+    return id().equals(randomId);
   }
 
   /** Creates a message whose body is this text in UTF-8. */
@@ -59,7 +92,7 @@ public final class Message {
 
   /** Adds or replaces an attribute. A message has at most 64, with 64 KiB in total. */
   public Message attribute(String name, String value) {
-    return new Message(
+    return with(
         wire.toBuilder()
             .putAttributes(
                 Utf8.check("an attribute's name", name), Utf8.check("an attribute", value))
@@ -71,7 +104,7 @@ public final class Message {
    * order.
    */
   public Message orderingKey(String key) {
-    return new Message(
+    return with(
         wire.toBuilder().setOrderingKey(Utf8.check("the ordering key", key)).build());
   }
 
@@ -80,18 +113,18 @@ public final class Message {
    * keys take turns. Other queues reject it with {@code FAIRNESS_KEY_NOT_SUPPORTED}.
    */
   public Message fairnessKey(String key) {
-    return new Message(
+    return with(
         wire.toBuilder().setFairnessKey(Utf8.check("the fairness key", key)).build());
   }
 
   /** Sets the priority, from 0 (the default) to 9. Higher priorities are delivered first. */
   public Message priority(int priority) {
-    return new Message(wire.toBuilder().setPriority(priority).build());
+    return with(wire.toBuilder().setPriority(priority).build());
   }
 
   /** Delays the first delivery, by at most 10 years. Overrides {@link #deliverAt(Instant)}. */
   public Message delay(Duration delay) {
-    return new Message(wire.toBuilder().clearDeliverAt().setDelay(Times.wire(delay)).build());
+    return with(wire.toBuilder().clearDeliverAt().setDelay(Times.wire(delay)).build());
   }
 
   /**
@@ -99,12 +132,12 @@ public final class Message {
    * in the past means no delay. Overrides {@link #delay(Duration)}.
    */
   public Message deliverAt(Instant time) {
-    return new Message(wire.toBuilder().clearDelay().setDeliverAt(Times.wire(time)).build());
+    return with(wire.toBuilder().clearDelay().setDeliverAt(Times.wire(time)).build());
   }
 
   /** Makes the message expire if it is not delivered within this time. */
   public Message timeToLive(Duration time) {
-    return new Message(wire.toBuilder().setTimeToLive(Times.wire(time)).build());
+    return with(wire.toBuilder().setTimeToLive(Times.wire(time)).build());
   }
 
   /**
@@ -112,7 +145,7 @@ public final class Message {
    * same id are stored once.
    */
   public Message deduplicationId(String id) {
-    return new Message(
+    return with(
         wire.toBuilder().setDeduplicationId(Utf8.check("the deduplication id", id)).build());
   }
 
@@ -132,7 +165,7 @@ public final class Message {
    * then.
    */
   public Message replace() {
-    return new Message(wire.toBuilder().setIfExists(IfExists.IF_EXISTS_REPLACE).build());
+    return with(wire.toBuilder().setIfExists(IfExists.IF_EXISTS_REPLACE).build());
   }
 
   /**
@@ -140,7 +173,7 @@ public final class Message {
    * shown in lists, logs and spans. At most 128 bytes, without control characters.
    */
   public Message kind(String kind) {
-    return new Message(wire.toBuilder().setKind(Utf8.check("the kind", kind)).build());
+    return with(wire.toBuilder().setKind(Utf8.check("the kind", kind)).build());
   }
 
   /** Returns a copy of the body. */

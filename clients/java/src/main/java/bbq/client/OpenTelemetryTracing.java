@@ -10,6 +10,9 @@ import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.opentelemetry.api.GlobalOpenTelemetry;
 import io.opentelemetry.api.OpenTelemetry;
+import io.opentelemetry.api.common.Attributes;
+import io.opentelemetry.api.common.AttributesBuilder;
+import io.opentelemetry.api.metrics.DoubleHistogram;
 import io.opentelemetry.api.trace.SpanBuilder;
 import io.opentelemetry.api.trace.SpanContext;
 import io.opentelemetry.api.trace.SpanKind;
@@ -19,6 +22,7 @@ import io.opentelemetry.context.Scope;
 import io.opentelemetry.context.propagation.TextMapGetter;
 import io.opentelemetry.context.propagation.TextMapPropagator;
 import java.nio.charset.StandardCharsets;
+import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -51,6 +55,11 @@ final class OpenTelemetryTracing extends Tracing {
         }
       };
 
+  /** The upper bounds of the histogram's buckets, in seconds. */
+  private static final List<Double> BUCKETS =
+      List.of(
+          0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0);
+
   private static final String REMEDY =
       "; pass your instance, or OpenTelemetry.noop(), to ClientOptions.openTelemetry";
 
@@ -61,6 +70,9 @@ final class OpenTelemetryTracing extends Tracing {
   private final Log log;
 
   private final AtomicBoolean hasWarned = new AtomicBoolean();
+
+  /** Null until an attempt has ended while there is an instance. */
+  private volatile DoubleHistogram durations;
 
   private OpenTelemetryTracing(OpenTelemetry supplied, Log log) {
     this.supplied = supplied;
@@ -265,6 +277,33 @@ final class OpenTelemetryTracing extends Tracing {
     boolean isWithin =
         io.opentelemetry.api.trace.Span.fromContext(current).getSpanContext().isValid();
     return begin(span, isWithin ? current : context(current, delivery.attributes()));
+  }
+
+  @Override
+  void measure(Delivery delivery, Duration duration, String outcome) {
+    if (!isEnabled()) {
+      return;
+    }
+    if (durations == null) {
+      durations =
+          instance()
+              .getMeter("bbq-client")
+              .histogramBuilder("messaging.process.duration")
+              .setUnit("s")
+              .setDescription("Duration of an attempt.")
+              .setExplicitBucketBoundariesAdvice(BUCKETS)
+              .build();
+    }
+    AttributesBuilder attributes =
+        Attributes.builder()
+            .put("messaging.system", "bbq")
+            .put("messaging.operation.name", "process")
+            .put("messaging.destination.name", delivery.queue())
+            .put("messaging.bbq.outcome", outcome);
+    if (!delivery.kind().isEmpty()) {
+      attributes.put("messaging.bbq.message.kind", delivery.kind());
+    }
+    durations.record(duration.toNanos() / 1e9, attributes.build());
   }
 
   private static void setMessageKind(SpanBuilder span, String kind) {

@@ -183,7 +183,7 @@ public final class Router implements Handler {
           job,
           job.label()
               + " waits for an earlier attempt that still runs; restart the worker if that hangs");
-      throw new Snooze(PREDECESSOR_SNOOZE);
+      throw job.putBack(PREDECESSOR_SNOOZE);
     }
     try {
       attempt.run(argument);
@@ -206,7 +206,7 @@ public final class Router implements Handler {
             + "; such jobs wait up to an hour for a worker that can run them");
     long seconds =
         Math.min(Math.max(waited.toSeconds() / 10, SNOOZE_SECONDS_MIN), SNOOZE_SECONDS_MAX);
-    return new Snooze(Duration.ofSeconds(seconds));
+    return job.putBack(Duration.ofSeconds(seconds));
   }
 
   /** Logs at most once a minute for each kind. */

@@ -10,10 +10,15 @@ import java.time.Duration;
  * <p>Immutable: each setter returns a copy. A null argument throws {@link NullPointerException}.
  */
 public final class ScheduleSpec {
-  private final bbq.v1.ScheduleSpec wire;
+  /** The server's limit on a message's id. */
+  private static final int ID_BYTES_MAX = 256;
 
-  private ScheduleSpec(bbq.v1.ScheduleSpec.Builder wire) {
+  private final bbq.v1.ScheduleSpec wire;
+  private final boolean hasRandomId;
+
+  private ScheduleSpec(bbq.v1.ScheduleSpec.Builder wire, boolean hasRandomId) {
     this.wire = wire.build();
+    this.hasRandomId = hasRandomId;
   }
 
   /**
@@ -23,12 +28,12 @@ public final class ScheduleSpec {
    * The times are then the multiples of the interval since the Unix epoch.
    */
   public static ScheduleSpec of(String cron, String queue) {
-    return new ScheduleSpec(bbq.v1.ScheduleSpec.newBuilder().setCron(cron).setQueue(queue));
+    return new ScheduleSpec(bbq.v1.ScheduleSpec.newBuilder().setCron(cron).setQueue(queue), false);
   }
 
   /** An IANA time zone; UTC by default. */
   public ScheduleSpec timeZone(String zone) {
-    return new ScheduleSpec(wire.toBuilder().setTimeZone(zone));
+    return new ScheduleSpec(wire.toBuilder().setTimeZone(zone), hasRandomId);
   }
 
   /**
@@ -39,17 +44,17 @@ public final class ScheduleSpec {
    * run is unfinished or, with {@link Message#replace}, one run waits for it.
    */
   public ScheduleSpec message(Message message) {
-    return new ScheduleSpec(wire.toBuilder().setMessage(message.wire()));
+    return new ScheduleSpec(wire.toBuilder().setMessage(message.wire()), message.hasRandomId());
   }
 
   /** Publishes nothing for missed times. By default, one message stands for all of them. */
   public ScheduleSpec skipMissed() {
-    return new ScheduleSpec(wire.toBuilder().setMissed(MissedPolicy.MISSED_POLICY_SKIP));
+    return new ScheduleSpec(wire.toBuilder().setMissed(MissedPolicy.MISSED_POLICY_SKIP), hasRandomId);
   }
 
   /** How late a time must be to count as missed: 1 s to 30 days, 10 s by default. */
   public ScheduleSpec missedAfter(Duration time) {
-    return new ScheduleSpec(wire.toBuilder().setMissedAfter(Times.wire(time)));
+    return new ScheduleSpec(wire.toBuilder().setMissedAfter(Times.wire(time)), hasRandomId);
   }
 
   /**
@@ -57,10 +62,17 @@ public final class ScheduleSpec {
    * a paused schedule paused; see {@link Client#resumeSchedule}.
    */
   public ScheduleSpec paused(boolean paused) {
-    return new ScheduleSpec(wire.toBuilder().setPaused(paused));
+    return new ScheduleSpec(wire.toBuilder().setPaused(paused), hasRandomId);
   }
 
-  bbq.v1.ScheduleSpec wire() {
-    return wire;
+  bbq.v1.ScheduleSpec wire(String name) {
+    if (!hasRandomId) {
+      return wire;
+    }
+    // A random id would change at each start of the program, and let two runs overlap.
+    String id = "schedule:" + name;
+    bbq.v1.ScheduleSpec.Builder fixed = wire.toBuilder();
+    fixed.getMessageBuilder().setId(id.substring(0, Math.min(id.length(), ID_BYTES_MAX)));
+    return fixed.build();
   }
 }

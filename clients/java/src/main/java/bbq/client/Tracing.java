@@ -1,6 +1,7 @@
 package bbq.client;
 
 import io.grpc.Channel;
+import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
@@ -83,6 +84,9 @@ class Tracing {
   Span process(Delivery delivery) {
     return NONE;
   }
+
+  /** Adds an attempt to the histogram {@code messaging.process.duration}. */
+  void measure(Delivery delivery, Duration duration, String outcome) {}
 
   /** Starts a settle span; {@code how} is "ack" or "nack". */
   Span settle(String how, Delivery delivery) {

@@ -71,8 +71,8 @@ class KindTest {
   }
 
   @Test
-  void aMessageIsACallWithoutAnId() {
-    Message message = Kind.of("move", Address.class).message(new Address("Oslo"));
+  void aMessageIsACall() {
+    Message message = Kind.of("move", Address.class).message(new Address("Oslo")).id("");
     assertEquals(
         Message.of("{\"args\":[{\"city\":\"Oslo\"}]}")
             .kind("move")

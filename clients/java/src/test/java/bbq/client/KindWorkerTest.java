@@ -16,6 +16,12 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import bbq.client.MessageStatus.State;
 import io.grpc.Status;
+import io.opentelemetry.api.common.Attributes;
+import io.opentelemetry.sdk.OpenTelemetrySdk;
+import io.opentelemetry.sdk.metrics.SdkMeterProvider;
+import io.opentelemetry.sdk.metrics.data.MetricData;
+import io.opentelemetry.sdk.metrics.data.PointData;
+import io.opentelemetry.sdk.testing.exporter.InMemoryMetricReader;
 import java.io.IOException;
 import java.io.PrintWriter;
 import java.io.StringWriter;
@@ -67,6 +73,57 @@ class KindWorkerTest {
     assertFalse(welcome.enqueue(client, SEVEN, job -> job.id("a").delay(HOUR)).duplicate());
     assertTrue(welcome.enqueue(client, SEVEN, job -> job.id("a")).duplicate());
     assertEquals(State.SCHEDULED, client.getMessage(queue, "a").state());
+  }
+
+  @Test
+  void aJobGetsItsDeduplicationIdOrARandomOneAndItsScheduleAFixedOne() {
+    for (long sequence = 1; sequence <= 2; sequence++) {
+      String id = welcome.enqueue(client, SEVEN, job -> job.priority(1)).id();
+      assertEquals(sequence, client.getMessage(queue, id).sequence());
+    }
+    Message job = welcome.message(SEVEN);
+    assertEquals("d", job.deduplicationId("d").id());
+    assertEquals("i", job.id("i").deduplicationId("d").id());
+    assertEquals("", job.replace().id());
+    assertEquals("", job.id("").deduplicationId("d").id());
+
+    ScheduleSpec spec = ScheduleSpec.of("@yearly", queue);
+    assertEquals("schedule:" + queue, runIdOf(spec.message(job.priority(1)).skipMissed()));
+    assertEquals("own", runIdOf(spec.message(job.id("own"))));
+  }
+
+  private String runIdOf(ScheduleSpec spec) {
+    return client.ensureSchedule(queue, spec).getSpec().getMessage().getId();
+  }
+
+  @Test
+  void eachAttemptIsLoggedAndMeasuredButAJobThatIsPutBackIsNot() throws Exception {
+    InMemoryMetricReader reader = InMemoryMetricReader.create();
+    SdkMeterProvider meters = SdkMeterProvider.builder().registerMetricReader(reader).build();
+    admin().ensureQueue(queue);
+    client.publish(queue, Message.of("{\"args\":[\"newer\"]}").kind("welcome"));
+    String id = welcome.enqueue(client, SEVEN).id();
+    ClientOptions options =
+        logged.openTelemetry(OpenTelemetrySdk.builder().setMeterProvider(meters).build());
+    try (Client measured = Client.connect(Fixtures.server().profile(), options)) {
+      work(measured, succeeding(welcome), new WorkOptions().concurrency(1));
+      assertTrue(next(logger.lines).contains("wait up to an hour"));
+      String record = next(logger.lines);
+      assertTrue(record.matches("INFO .* task=welcome id=" + id + " .* outcome=succeeded"), record);
+    }
+    MetricData metric = List.copyOf(reader.collectAllMetrics()).getFirst();
+    assertEquals("messaging.process.duration", metric.getName());
+    Attributes expected =
+        Attributes.builder()
+            .put("messaging.system", "bbq")
+            .put("messaging.operation.name", "process")
+            .put("messaging.destination.name", queue)
+            .put("messaging.bbq.message.kind", "welcome")
+            .put("messaging.bbq.outcome", "succeeded")
+            .build();
+    assertEquals(
+        List.of(expected),
+        metric.getHistogramData().getPoints().stream().map(PointData::getAttributes).toList());
   }
 
   @Test
