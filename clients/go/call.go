@@ -3,7 +3,7 @@ package bbq
 // A kind's argument as the body of a message; see "Wire format" in docs/reference/tasks.md.
 //
 // Invariant: a call is decoded whole or not at all, so that an old worker never runs a job without a field that
-// a newer release has added.
+// a newer release has added. Only an unknown field whose value is zero is ignored.
 
 import (
 	"bytes"
@@ -24,8 +24,13 @@ const (
 var errNotACall error = Permanent(
 	`the body of a kind's job must be empty, or like {"args": [7]} or {"kwargs": {"name": "Ada"}}`)
 
+func takesNoArgument[T any]() bool {
+	argType := reflect.TypeFor[T]()
+	return argType.Kind() == reflect.Struct && argType.NumField() == 0
+}
+
 func encodeCall[T any](arg T) ([]byte, error) {
-	if argType := reflect.TypeFor[T](); argType.Kind() == reflect.Struct && argType.NumField() == 0 {
+	if takesNoArgument[T]() {
 		return []byte(callPrefix + callSuffix), nil
 	}
 	// The pointer lets encoding/json find a MarshalJSON method of *T.
@@ -50,23 +55,46 @@ func decodeCall[T any](body []byte) (T, error) {
 	if !ok {
 		return *new(T), errNotACall
 	}
+	// A call that fits exactly must not be read in another way that only fits without its zeros.
+	if arg, err := bindCall(parsed, decodeWhole[T]); err == nil {
+		return arg, nil
+	}
+	arg, err := bindCall(parsed, decodeIgnoringZeros[T])
+	if err == nil || len(parsed.args) == 0 || !parsed.hasOnlyZerosAfterFirst() {
+		return arg, err
+	}
+	if takesNoArgument[T]() && isZero(parsed.args[0]) {
+		return arg, nil
+	}
+	// bindCall has already tried a lone argument, and may have found it ambiguous.
+	if len(parsed.args)+len(parsed.kwargs) > 1 {
+		if first, firstErr := decodeIgnoringZeros[T](parsed.args[0]); firstErr == nil {
+			return first, nil
+		}
+	}
+	return arg, err
+}
+
+// bindCall reads the call's only argument as a T, or its named arguments as the fields of a T.
+func bindCall[T any](parsed parsedCall, decode func([]byte) (T, error)) (T, error) {
 	var arg T
 	single, err := parsed.singleArgument()
 	if err == nil {
-		arg, err = decodeWhole[T](single)
+		arg, err = decode(single)
 	}
 	named := parsed.namedArguments()
 	if named == nil {
 		return arg, err
 	}
 	// Python's welcome(7) has the names of its parameters, which may be the fields of T.
-	byName, nameErr := decodeWhole[T](named)
+	byName, nameErr := decode(named)
 	switch {
 	case err != nil && nameErr != nil:
 		return arg, fmt.Errorf("%w; and with the arguments as fields: %w", err, nameErr)
 	case err != nil:
 		return byName, nil
-	case nameErr == nil && isPlainStruct(reflect.TypeFor[T]()) && single[0] == '{' && string(single) != emptyObject:
+	case nameErr == nil && isPlainStruct(reflect.TypeFor[T]()) && single[0] == '{' && string(single) != emptyObject &&
+		!reflect.DeepEqual(arg, byName):
 		return *new(T), fmt.Errorf("the argument %q fits both the struct and its field of that name", parsed.names[0])
 	}
 	return arg, nil
@@ -74,8 +102,21 @@ func decodeCall[T any](body []byte) (T, error) {
 
 // decodeWhole decodes exactly one JSON value, and refuses unknown fields.
 func decodeWhole[T any](text []byte) (T, error) {
+	return decodeArgument[T](text, jsonv2.RejectUnknownMembers(true))
+}
+
+// decodeIgnoringZeros is like decodeWhole, but accepts an unknown field whose value is zero.
+func decodeIgnoringZeros[T any](text []byte) (T, error) {
+	// The first pass only looks for the other unknown fields. A known field keeps its zero in the second.
+	if _, err := decodeWhole[T](withoutZeroFields(text)); err != nil {
+		return *new(T), err
+	}
+	return decodeArgument[T](text, jsonv2.RejectUnknownMembers(false))
+}
+
+func decodeArgument[T any](text []byte, unknownFields jsonv2.Options) (T, error) {
 	var value T
-	if err := jsonv2.Unmarshal(text, &value, exactJSON, jsonv2.RejectUnknownMembers(true)); err != nil {
+	if err := jsonv2.Unmarshal(text, &value, exactJSON, unknownFields); err != nil {
 		return *new(T), err
 	}
 	if string(bytes.TrimSpace(text)) == "null" && !isNullable(reflect.TypeFor[T]()) {
@@ -130,6 +171,16 @@ func parseCall(body []byte) (parsed parsedCall, ok bool) {
 		parsed.names = nil
 	}
 	return parsed, true
+}
+
+// hasOnlyZerosAfterFirst reports whether every argument but the first positional one is zero. There must be one.
+func (c parsedCall) hasOnlyZerosAfterFirst() bool {
+	for _, value := range slices.AppendSeq(slices.Clone(c.args[1:]), maps.Values(c.kwargs)) {
+		if !isZero(value) {
+			return false
+		}
+	}
+	return true
 }
 
 // singleArgument returns the call's only argument. Keyword arguments count as one object, and so do no arguments.

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"path/filepath"
 	"reflect"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -180,7 +181,7 @@ func TestACallIsDecodedWholeOrNotAtAll(t *testing.T) {
 		is(t, body, arg, expected)
 	}
 	for _, body := range []string{
-		`{"args":[{},{}]}`, `{"args":[{}],"kwargs":{"user_id":7}}`, `{"args":[7]}`, `{"args":[null]}`,
+		`{"args":[{},1]}`, `{"args":[{}],"kwargs":{"user_id":7}}`, `{"args":[7]}`, `{"args":[null]}`,
 		`{"args":[{"user_id":"7"}]}`, `{"args":[{"new":1}]}`, `{"args":[{"address":{"new":1}}]}`,
 		`{"kwargs":{"new":1}}`, `{"args":[7],"names":["new"]}`, `{"args":[7,8],"names":["user_id"]}`,
 		`{"args":[7],"kwargs":{"user_id":8},"names":["user_id"]}`,
@@ -200,6 +201,31 @@ func TestACallIsDecodedWholeOrNotAtAll(t *testing.T) {
 	says(t, errorOf(decodeCall[struct{}]([]byte(`{"args":[{"new":1}]}`))), "new")
 	type search struct{ Filter, Limit any }
 	says(t, errorOf(decodeCall[search]([]byte(`{"args":[{"limit":3}],"names":["filter"]}`))), "fits both")
+}
+
+func TestOnlyAnUnknownFieldOrArgumentThatIsZeroIsIgnored(t *testing.T) {
+	const zeros = `null false 0 -0.0 0e3 "" [] {} {"a":{"b":0},"c":[]} "0001-01-01T00:00:00Z"`
+	const others = `true 1 1e-999 "0" [0] [[]] {"a":{"b":1}}`
+	for _, value := range strings.Fields(zeros + " " + others) {
+		isIgnored := slices.Contains(strings.Fields(zeros), value)
+		for _, call := range []string{
+			`{"args":[{"user_id":7,"new":%s}]}`, `{"args":[{"user_id":7,"address":{"new":%s}}]}`,
+			`{"kwargs":{"user_id":7,"new":%s}}`, `{"args":[7,%s],"names":["user_id","new"]}`,
+			`{"args":[{"user_id":7}],"kwargs":{"new":%s},"names":["mail"]}`, `{"args":[{"user_id":7},%s]}`,
+		} {
+			body := fmt.Sprintf(call, value)
+			arg, err := decodeCall[welcome]([]byte(body))
+			is(t, body, [2]bool{err == nil, arg.UserID == 7}, [2]bool{isIgnored, isIgnored})
+		}
+		is(t, value+" in a list", errorOf(decodeCall[[]welcome](fmt.Appendf(nil, `{"args":[[{"new":%s}]]}`, value))) == nil, isIgnored)
+		is(t, value+" for none", errorOf(decodeCall[struct{}](fmt.Appendf(nil, `{"args":[%s]}`, value))) == nil, isIgnored)
+	}
+	known := must(decodeCall[struct{ Limit *int }]([]byte(`{"args":[{"Limit":0,"new":0}]}`)))
+	is(t, "a known field keeps its zero", known.Limit != nil, true)
+	named := must(decodeCall[welcome]([]byte(`{"args":[{"city":""}],"names":["address"]}`)))
+	is(t, "an exact fit comes first", named.Address != nil, true)
+	is(t, "only zeros", must(decodeCall[welcome]([]byte(`{"args":[{"user_id":0,"new":0}],"names":["mail"]}`))), welcome{})
+	says(t, errorOf(decodeCall[welcome]([]byte(`{"args":[{"user_id":"","new":0}]}`))), "user_id")
 }
 
 func TestEnqueueCreatesAMissingQueueIfTheTokenMay(t *testing.T) {

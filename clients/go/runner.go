@@ -70,7 +70,8 @@ type Registration[T any] struct{ runner *runner }
 //
 // The argument is decoded as in [DecodeJSON], so a missing field has its zero value. A job with an unknown field at
 // any depth, a value of another type or several arguments waits for another version of the worker, as in
-// [Router.Handle]. A type with an UnmarshalJSON method must refuse unknown fields itself. A body that is not a call
+// [Router.Handle]. An unknown field or a further argument whose value is zero, such as null or "", is ignored.
+// A type with an UnmarshalJSON method must refuse unknown fields itself. A body that is not a call
 // becomes a dead letter at once.
 func (k Kind[T]) Register(
 	router *Router, handler func(ctx context.Context, job *Delivery, arg T) error, options ...KindOption,

@@ -105,6 +105,30 @@ def test_an_argument_reaches_only_its_own_parameter(
     assert deliver(eval(f"lambda {sender}: None"), eval(f"lambda {receiver}: locals()"), *args) == expected
 
 
+ZEROS = [None, False, 0, -0.0, "", [], {}, {"a": {"b": 0}, "c": []}, "0001-01-01T00:00:00Z"]
+
+
+@pytest.mark.parametrize("wrap", [lambda function: function, decorated], ids=["plain", "decorated"])
+def test_a_new_parameter_is_ignored_only_if_it_is_zero(wrap: Function) -> None:
+    old = wrap(lambda order, note="none": (order, note))
+    new = wrap(lambda order, new=1, note="", *, other=1: None)
+    for zero in ZEROS:
+        assert deliver(new, old, 7, zero, "", other=zero) == deliver(new, old, 7, new=zero, note="") == (7, "")
+    for value in (True, 1, "0", [0], {"a": {"b": 1}}):
+        assert deliver(new, old, 7, value) == deliver(new, old, 7, 0, other=value) == "snoozed"
+
+
+def test_a_zero_is_dropped_only_by_a_worker_and_only_if_nothing_takes_it() -> None:
+    def old(order: int) -> int:
+        return order
+
+    assert deliver(lambda *args, **kwargs: None, old, 7, None) == 7
+    consuming = functools.wraps(old)(lambda *args, **kwargs: (kwargs.pop("notify", True), old(*args, **kwargs)))
+    assert deliver(consuming, consuming, 7, notify=False, new=0) == (False, 7)
+    with pytest.raises(InvalidArgument, match="typo"):
+        Tasks("shop").task(old).message(7, typo=0)  # type: ignore[call-arg]
+
+
 def test_a_type_error_of_the_task_itself_is_a_failure() -> None:
     def recursive(depth: int) -> None:
         recursive()  # type: ignore[call-arg]
@@ -138,13 +162,14 @@ NewModel = create_model("Refund", order=(int, ...), cents=(int, 0))
 @pytest.mark.parametrize(
     ("old", "new"), [(OldClass, NewClass), (OldModel, NewModel), (OldTuple, NewTuple), (OldDict, NewDict)]
 )
-def test_a_new_field_is_never_dropped(old: Any, new: Any) -> None:
+def test_a_new_field_is_dropped_only_if_it_is_zero(old: Any, new: Any) -> None:
     def nested(kind: Any) -> Function:
         return taking(GenericAlias(dict, (int, GenericAlias(list, kind))) | None)
 
     assert deliver(taking(old), taking(new), old(order=7)) == new(order=7)
     assert deliver(taking(new), taking(old), new(order=7, cents=100)) == "snoozed"
     assert deliver(nested(new), nested(old), {1: [new(order=7, cents=100)]}) == "snoozed"
+    assert deliver(nested(new), nested(old), {1: [new(order=7, cents=0)]}) == {1: [old(order=7)]}
 
 
 @pytest.mark.parametrize("is_model", [False, True], ids=["dataclass", "pydantic"])

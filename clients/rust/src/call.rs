@@ -1,13 +1,16 @@
 //! A job's argument as the call of a task; see "Wire format" in docs/reference/tasks.md.
 //!
 //! Invariant: a call is taken whole or not at all, so an old worker never drops what a newer release has added.
-//! The exception is where serde buffers its input: in `flatten`, and in untagged or internally tagged enums.
+//! It ignores only an unknown field whose value is zero, and those that serde hides where it buffers its input:
+//! in `flatten`, and in untagged or internally tagged enums.
 
 use serde::Serialize;
 use serde::de::{self, DeserializeOwned, Visitor};
+use serde_ignored::Path;
 use serde_json::{Map, Value};
 
 use crate::numbers::Numbers;
+use crate::zero::{is_zero, is_zero_at};
 use crate::{Error, Message};
 
 /// What `encode` writes around an argument.
@@ -46,22 +49,49 @@ pub(crate) fn decode<A: DeserializeOwned>(body: &[u8]) -> Result<A, DecodeError>
         return Ok(argument);
     }
     let call = Call::parse(body).ok_or(DecodeError::NotACall)?;
+    let exactly = |json: &Value| read(json, &numbers, |_| false);
+    let ignoring_zeros = |json: &Value| read(json, &numbers, |path| is_zero_at(json, path));
+    // A call that fits exactly must not be read in another way that only fits without its zeros.
+    let error = match bind(&call, exactly).or_else(|_| bind(&call, ignoring_zeros)) {
+        Ok(argument) => return Ok(argument),
+        Err(error) => error,
+    };
+    match call.args.split_first() {
+        Some((first, rest)) if rest.iter().chain(call.kwargs.values()).all(is_zero) => {
+            if size_of::<A>() == 0 && is_zero(first) {
+                bind(&Call::default(), exactly)
+            } else if first.is_array() && is_struct::<A>() {
+                // serde would fill the fields by position.
+                Err(error)
+            } else {
+                ignoring_zeros(first).map_err(|_| error)
+            }
+        }
+        None if size_of::<A>() == 0 && call.kwargs.values().all(is_zero) => bind(&Call::default(), exactly),
+        Some(_) | None => Err(error),
+    }
+}
+
+/// Reads the call's only argument as an `A`, or its named arguments as the fields of an `A`.
+fn bind<A: DeserializeOwned>(
+    call: &Call,
+    read: impl Fn(&Value) -> Result<A, DecodeError>,
+) -> Result<A, DecodeError> {
     let count = call.args.len() + usize::from(!call.kwargs.is_empty());
     if count == 0 {
-        return read(Value::Object(Map::new()), &numbers)
-            .or_else(|error| read(Value::Null, &numbers).map_err(|_| error));
+        return read(&Value::Object(Map::new())).or_else(|error| read(&Value::Null).map_err(|_| error));
     }
     match (&call.args[..], count, call.by_name()) {
         // Python's `welcome(7)` may name a field, and its `send(Mail(..))` may pass the whole struct.
         ([only], 1, Some(fields)) if is_struct::<A>() => {
             if only.is_object() {
-                read(only, &numbers).or_else(|error| read(fields, &numbers).map_err(|_| error))
+                read(only).or_else(|error| read(&fields).map_err(|_| error))
             } else {
-                read(fields, &numbers)
+                read(&fields)
             }
         }
-        ([only], 1, _) => read(only, &numbers),
-        (_, _, Some(fields)) => read(fields, &numbers),
+        ([only], 1, _) => read(only),
+        (_, _, Some(fields)) => read(&fields),
         (_, _, None) => {
             Err(DecodeError::Incompatible(format!("the call has {count} arguments instead of 1")))
         }
@@ -71,7 +101,7 @@ pub(crate) fn decode<A: DeserializeOwned>(body: &[u8]) -> Result<A, DecodeError>
 /// Reads a body as `encode` writes it, without the cost of a `Value`. `None` for any other body, or a misfit.
 fn decode_directly<A: DeserializeOwned>(body: &[u8], numbers: &Numbers<'_>) -> Option<A> {
     let mut json = serde_json::Deserializer::from_slice(body.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?);
-    let argument = read(&mut json, numbers).ok()?;
+    let argument = read(&mut json, numbers, |_| false).ok()?;
     json.end().is_ok().then_some(argument)
 }
 
@@ -110,14 +140,18 @@ impl Call {
     }
 }
 
-/// Deserializes an argument, and fails on an unknown field or a number that would be rounded.
+/// Deserializes an argument, and fails on a number that would be rounded, or on an unknown field unless
+/// `may_ignore` its path.
 fn read<'de, A: DeserializeOwned>(
     json: impl de::Deserializer<'de>,
     numbers: &Numbers<'_>,
+    may_ignore: impl Fn(&Path<'_>) -> bool,
 ) -> Result<A, DecodeError> {
     let mut unknown = None;
     let argument = serde_ignored::deserialize(numbers.exact(json), |path| {
-        unknown.get_or_insert_with(|| path.to_string());
+        if unknown.is_none() && !may_ignore(&path) {
+            unknown = Some(path.to_string());
+        }
     });
     match unknown {
         Some(path) => Err(DecodeError::Incompatible(format!("unknown field {path:?}"))),
@@ -247,7 +281,7 @@ mod tests {
             (r#"{"args":[7,8],"names":["user"]}"#, "2 arguments"),
             (r#"{"args":[7],"kwargs":{"user":8},"names":["user"]}"#, "2 arguments"),
             (r#"{"args":[{"user":"Ada"}]}"#, "invalid type"),
-            (r#"{"kwargs":{"new":null}}"#, "unknown field \"new\""),
+            (r#"{"kwargs":{"new":1}}"#, "unknown field \"new\""),
             (r#"{"args":[{"parts":[{"text":"","new":1}]}]}"#, "unknown field \"parts.0.new\""),
         ] {
             let error = mail(body).unwrap_err();
@@ -257,6 +291,38 @@ mod tests {
             );
         }
         assert!(matches!(decode::<()>(br#"{"args":[7]}"#), Err(DecodeError::Incompatible(_))));
+    }
+
+    #[test]
+    fn an_unknown_field_or_argument_is_ignored_only_if_it_is_zero() {
+        #[derive(Debug, PartialEq, Deserialize)]
+        enum Step {
+            Send { text: String },
+            Wrap(Option<Part>),
+        }
+        let zeros = r#"null false 0 -0.0 0e3 "" [] {} {"a":{"b":0},"c":[]} "0001-01-01T00:00:00Z""#;
+        let others = r#"true 1 "0" [0] [[]] {"a":{"b":1}}"#;
+        for value in zeros.split(' ').chain(others.split(' ')) {
+            let is_ignored = zeros.split(' ').any(|zero| zero == value);
+            let with_value = |call: &str| call.replace('%', value);
+            for call in [
+                r#"{"args":[{"user":7,"new":%}]}"#,
+                r#"{"args":[{"user":7,"parts":[{"text":""},{"text":"","new":%}]}]}"#,
+                r#"{"kwargs":{"user":7,"new":%}}"#,
+                r#"{"args":[7,%],"names":["user","new"]}"#,
+                r#"{"args":[{"user":7}],"kwargs":{"new":%},"names":["whole"]}"#,
+                r#"{"args":[{"user":7},%]}"#,
+            ] {
+                let user = mail(&with_value(call)).ok().map(|mail| mail.user);
+                assert_eq!(user, is_ignored.then_some(7), "{call} {value}");
+            }
+            for call in [r#"{"args":[{"Send":{"text":"a","new":%}}]}"#, r#"{"args":[{"Wrap":{"text":"a","new":%}}]}"#] {
+                assert_eq!(decode::<Step>(with_value(call).as_bytes()).is_ok(), is_ignored, "{call} {value}");
+            }
+            for call in [r#"{"args":[%]}"#, r#"{"kwargs":{"new":%}}"#] {
+                assert_eq!(decode::<()>(with_value(call).as_bytes()).is_ok(), is_ignored, "{call} {value}");
+            }
+        }
     }
 
     #[test]

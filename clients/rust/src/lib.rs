@@ -80,6 +80,7 @@ mod text_file;
 mod warnings;
 mod work;
 mod worker;
+mod zero;
 
 pub use admin::{Page, PageRequest, Responses};
 pub use client::{Client, DEADLINE};

@@ -56,7 +56,8 @@ impl Router {
     /// result settles the job as in [`Client::work`].
     ///
     /// A job whose argument does not fit `A`, or has an unknown field at any depth, waits for a newer worker like
-    /// one of an unknown kind. serde hides the unknown fields of a type with `flatten`, `tag` or `untagged`, so
+    /// one of an unknown kind. An unknown field whose value is zero, such as `null` or `""`, is ignored, unless
+    /// its type has `deny_unknown_fields`. serde hides the unknown fields of a type with `flatten`, `tag` or `untagged`, so
     /// give such a type `deny_unknown_fields`. A body that is not a call becomes a dead letter at once.
     ///
     /// # Panics

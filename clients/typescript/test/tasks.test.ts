@@ -535,6 +535,22 @@ test("a call with surplus arguments waits for a newer worker, for an hour", TIME
   );
 });
 
+test("a surplus argument is ignored only if it is zero", async () => {
+  const run = (...args: unknown[]) => assert.deepEqual(args, [0]);
+  const task = { name: "a", queue: "q", parameters: 1, run };
+  const { handle } = new Runner(new Map([["a", task]]), [], QUIET.logger);
+  const values = {
+    acked: 'null false 0 -0.0 "" [] {} {"a":{"b":0},"c":[]} "0001-01-01T00:00:00Z"',
+    snoozed: 'true 1 "0" [0] {"a":{"b":1}}',
+  };
+  for (const [outcome, texts] of Object.entries(values))
+    for (const value of texts.split(" "))
+      for (const body of [`{"args":[0,${value}]}`, `{"args":[0],"kwargs":{"new":${value}}}`]) {
+        const job = new TestDelivery({ kind: "a", body }, { publishedAt: new Date() });
+        assert.equal((await runHandler(handle, job)).kind, outcome, body);
+      }
+});
+
 test("parameters are counted only where the source leaves no doubt", () => {
   const counts = {
     "() => f(1, 2)": 0,

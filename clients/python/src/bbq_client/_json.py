@@ -155,7 +155,8 @@ def convert(value: Any, kind: Any, path: str) -> Any:
     if isinstance(origin, type) and issubclass(origin, tuple) and hasattr(origin, "_fields"):
         hints = typing.get_type_hints(origin)
         required = len(origin._fields) - len(getattr(origin, "_field_defaults", ()))
-        names = origin._fields[: max(len(_expect(value, list, path)), required)]
+        value = without_surplus_zeros(_expect(value, list, path), len(origin._fields))
+        names = origin._fields[: max(len(value), required)]
         plain = GenericAlias(tuple, tuple(hints.get(name, Any) for name in names))
         return origin(*convert(value, plain, path))
     if origin in (list, tuple, Sequence):
@@ -173,6 +174,19 @@ def convert(value: Any, kind: Any, path: str) -> Any:
             for key, item in _expect(value, dict, path).items()
         }
     return _convert_scalar(value, NoneType if kind is None else kind, path)
+
+
+def is_zero(value: Any) -> bool:
+    """Whether a worker ignores this parsed value in an unknown field; see docs/reference/tasks.md."""
+    if isinstance(value, dict):
+        return all(map(is_zero, value.values()))
+    # The string is the zero of Go's `time.Time`.
+    return not value or value == "0001-01-01T00:00:00Z"
+
+
+def without_surplus_zeros(items: list[Any], count: int) -> list[Any]:
+    """The first `count` items if all others are zero, or else all items."""
+    return items[:count] if all(map(is_zero, items[count:])) else items
 
 
 def _convert_key(key: str, kind: Any, path: str) -> Any:

@@ -116,14 +116,27 @@ function checkUnchanged(value: unknown, path: string, parents: unknown[]): void 
   }
 }
 
-/** Keyword arguments become one last argument. Throws `Permanent` if the body is not in the wire format. */
-export function decodeArguments(body: Uint8Array): unknown[] {
+/**
+ * Keyword arguments become one last argument. The arguments beyond `parameters` are left out if all are zero.
+ * Throws `Permanent` if the body is not in the wire format.
+ */
+export function decodeArguments(body: Uint8Array, parameters = Infinity): unknown[] {
   const call = body.length === 0 ? {} : parseJson(body);
   if (isRecord(call) && ("args" in call || "kwargs" in call || Object.keys(call).length === 0)) {
     const args = call["args"] ?? [];
     const kwargs = call["kwargs"] ?? {};
-    if (Array.isArray(args) && isRecord(kwargs))
-      return Object.keys(kwargs).length > 0 ? [...args, kwargs] : args;
+    if (Array.isArray(args) && isRecord(kwargs)) {
+      const all = Object.keys(kwargs).length > 0 ? [...args, kwargs] : args;
+      return all.slice(parameters).every(isZero) ? all.slice(0, parameters) : all;
+    }
   }
   throw new Permanent('the body of a task must be empty, or like {"args": [7], "kwargs": {"name": "Ada"}}');
+}
+
+/** Whether a worker ignores this value of an unknown argument; see docs/reference/tasks.md. */
+function isZero(value: unknown): boolean {
+  if (Array.isArray(value)) return value.length === 0;
+  if (isRecord(value)) return Object.values(value).every(isZero);
+  // The string is the zero of Go's `time.Time`.
+  return !value || value === "0001-01-01T00:00:00Z";
 }

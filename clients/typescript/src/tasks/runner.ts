@@ -83,7 +83,7 @@ export class Runner {
     const { name, parameters, attempts = Infinity } = task;
     const key = keyOf(delivery);
     try {
-      const args = tryDecode(delivery.body);
+      const args = tryDecode(delivery.body, parameters);
       if (args !== undefined && args.length > parameters) {
         const problem = `task ${name} got ${args.length} arguments, but takes ${parameters} in this worker`;
         throw this.#waitForNewerWorker(delivery, problem, "deploy a worker whose task takes them");
@@ -228,9 +228,9 @@ function keyOf(delivery: Delivery): string | bigint {
 }
 
 /** Undefined for a malformed body. That fails later, where the middleware sees it. */
-function tryDecode(body: Uint8Array): unknown[] | undefined {
+function tryDecode(body: Uint8Array, parameters: number): unknown[] | undefined {
   try {
-    return decodeArguments(body);
+    return decodeArguments(body, parameters);
   } catch {
     return undefined;
   }

@@ -1,12 +1,14 @@
 """A task's arguments and result as JSON; see "Wire format" in docs/reference/tasks.md.
 
 Invariant: an argument or a result arrives as it was sent, or is not sent. Only a tuple may become a list.
-A worker with another version of the task takes the whole call, or none of it.
+A worker with another version of the task takes the whole call, or none of it. It ignores only an unknown
+argument or field whose value is zero.
 """
 
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 import traceback
 import typing
@@ -28,6 +30,7 @@ Arguments = tuple[list[Any], dict[str, Any]]
 # Holds the position of a parameter that the caller does not know.
 _DEFAULT = object()
 _SCALARS = frozenset((str, int, float, bool, type(None)))
+_UNEXPECTED_KEYWORD = re.compile(r"got an unexpected keyword argument '(\w+)'")
 
 
 def parse_call(body: bytes) -> tuple[list[Any], dict[str, Any], dict[str, Any]]:
@@ -99,20 +102,41 @@ class Codec:
         """Raises IncompatibleCall, or InvalidJson if the body is not in the wire format."""
         args, kwargs, call = parse_call(body)
         try:
-            return self._convert(args, kwargs, call)
+            if isinstance(names := call.get("names"), list) and self._names not in (None, names):
+                self._follow_names(args, kwargs, names)
+            return self._convert(*self._without_unknown_zeros(args, kwargs), call)
         except (ValueError, TypeError) as error:
             raise self._incompatible(error) from None
 
-    def check_refusal(self, error: TypeError) -> None:
-        """Raises IncompatibleCall if `error` means that the function behind a decorator refused its arguments.
+    def _without_unknown_zeros(self, args: list[Any], kwargs: dict[str, Any]) -> Arguments:
+        with suppress(TypeError):
+            self._check_shape(len(args), *kwargs)
+            return args, kwargs
+        known = self._signature.parameters
+        kinds = [parameter.kind for parameter in known.values()]
+        if inspect.Parameter.VAR_POSITIONAL not in kinds:
+            count = sum(kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD for kind in kinds)
+            args = _json.without_surplus_zeros(args, count)
+        if inspect.Parameter.VAR_KEYWORD not in kinds:
+            kwargs = {key: value for key, value in kwargs.items() if key in known or not _json.is_zero(value)}
+        return args, kwargs
 
-        A decorator may add or remove arguments, so only the call itself can tell.
+    def drop_refused(self, error: TypeError, kwargs: dict[str, Any]) -> bool:
+        """Removes an unknown zero from `kwargs` if `error` means that the function behind a decorator refused it.
+
+        Returns whether it did, and raises IncompatibleCall for any other refusal. A decorator may add or remove
+        arguments, so only the call itself can tell.
         """
         code = getattr(self._undecorated, "__code__", None)
         if code is None or not str(error).startswith(f"{self._undecorated.__qualname__}() "):
-            return
-        if not any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
+            return False
+        if any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
+            return False
+        refused = _UNEXPECTED_KEYWORD.search(str(error))
+        if refused is None or refused[1] not in kwargs or not _json.is_zero(kwargs[refused[1]]):
             raise self._incompatible(error) from None
+        del kwargs[refused[1]]
+        return True
 
     def _incompatible(self, error: Exception) -> IncompatibleCall:
         return IncompatibleCall(f"this worker's task {self._name!r} cannot take the call: {error}")
@@ -122,9 +146,6 @@ class Codec:
 
     def _convert(self, args: list[Any], kwargs: dict[str, Any], call: dict[str, Any]) -> Arguments:
         """Converts in place. Raises TypeError or ValueError if the arguments do not fit the function."""
-        names = call.get("names")
-        if isinstance(names, list) and self._names not in (None, names):
-            self._follow_names(args, kwargs, names)
         self._check_shape(len(args), *kwargs)
         for index, value in enumerate(args):
             if index < len(self._positional):
@@ -250,7 +271,7 @@ def _convert_whole(value: Any, kind: Any, name: str) -> Any:
 
 
 def _check_whole(sent: Any, converted: Any, path: str) -> None:
-    """Raises ValueError if the conversion has dropped a key of the JSON value `sent`, at any depth."""
+    """Raises ValueError if the conversion has dropped a key of the JSON value `sent` that is not zero."""
     if sent is converted or not isinstance(sent, list | dict):
         return
     if getattr(converted, "__pydantic_root_model__", False):
@@ -265,9 +286,10 @@ def _check_whole(sent: Any, converted: Any, path: str) -> None:
                     raise ValueError(f"an item of {path} lacks a field that was sent")
     elif (members := _members(sent, converted)) is not None:
         for key, item in sent.items():
-            if key not in members:
+            if key in members:
+                _check_whole(item, members[key], f"{path}.{key}")
+            elif not _json.is_zero(item):
                 raise ValueError(f"{path} has no field {key!r}")
-            _check_whole(item, members[key], f"{path}.{key}")
 
 
 def _is_whole(sent: Any, converted: Any) -> bool:

@@ -232,6 +232,7 @@ class Definition:
 
     def _call(self, job: JobContext) -> object:
         """Raises TaskTimeout however the function ends after its timeout, so that middleware sees that."""
+        is_refused = False
         try:
             job._is_blocking = True
             if job._timeout is None:
@@ -240,10 +241,10 @@ class Definition:
                     value = wait_for(value, job)
         except BaseException as error:
             if job._timeout is None:
-                if isinstance(error, TypeError):
-                    self.codec.check_refusal(error)
-                raise
-            if not isinstance(error, Interrupt):
+                if not isinstance(error, TypeError) or not self.codec.drop_refused(error, job.kwargs):
+                    raise
+                is_refused = True
+            elif not isinstance(error, Interrupt):
                 # It shows where an async task was cancelled.
                 job._timeout.__context__ = error
         finally:
@@ -251,7 +252,7 @@ class Definition:
             job._coroutine = None
         if job._timeout is not None:
             raise job._timeout
-        return value
+        return self._call(job) if is_refused else value
 
     def _call_wrapped(self, job: JobContext, depth: int) -> object:
         """Returns the task's value, whatever the middleware returns."""

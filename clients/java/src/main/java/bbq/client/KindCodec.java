@@ -2,6 +2,7 @@ package bbq.client;
 
 import com.google.protobuf.ByteString;
 import java.util.ArrayList;
+import java.util.Collection;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
@@ -16,8 +17,8 @@ import tools.jackson.databind.node.StringNode;
  * Converts between a kind's argument and a message's body; see "Wire format" in
  * docs/reference/tasks.md.
  *
- * <p>Invariants: a worker takes the whole call or none of it. A body that the same version of the
- * kind cannot read fails the enqueue. Values wait as text, which keeps every digit of a number.
+ * <p>Invariants: a worker takes the whole call or none of it, except for unknown zeros. A body that
+ * the same version of the kind cannot read fails the enqueue. Values wait as text, which keeps every digit of a number.
  */
 final class KindCodec<T> {
   private static final ByteString NO_ARGUMENTS = ByteString.copyFromUtf8("{\"args\":[]}");
@@ -41,13 +42,17 @@ final class KindCodec<T> {
 
   private final Class<T> type;
   private final boolean hasArgument;
+  private final ObjectReader strictReader;
+
+  /** Skips an unknown field whose value is zero. */
   private final ObjectReader reader;
 
   KindCodec(Class<T> type) {
     this.type = type;
     boolean isEmptyRecord = type.isRecord() && type.getRecordComponents().length == 0;
     hasArgument = type != Void.class && !isEmptyRecord;
-    reader = Json.strictReader(type == Void.class ? NoArgument.class : type);
+    strictReader = Json.strictReader(type == Void.class ? NoArgument.class : type);
+    reader = strictReader.withHandler(new Zeros());
   }
 
   ByteString encode(T argument) {
@@ -59,7 +64,7 @@ final class KindCodec<T> {
     }
     ByteString json = Json.encode(argument);
     try {
-      Json.read(reader, json.toStringUtf8());
+      Json.read(strictReader, json.toStringUtf8());
     } catch (JacksonException unreadable) {
       // For example, Jackson writes a field for a method such as isValid(), and cannot read it.
       throw new IllegalArgumentException(
@@ -78,7 +83,7 @@ final class KindCodec<T> {
   T decode(byte[] body) throws IncompatibleCall {
     Call call = parse(body);
     try {
-      T argument = bind(call);
+      T argument = bindIgnoringSurplusZeros(call);
       if (argument == null && hasArgument) {
         throw new IncompatibleCall("the argument is null, not a " + type.getName());
       }
@@ -86,6 +91,36 @@ final class KindCodec<T> {
     } catch (JacksonException mismatch) {
       throw new IncompatibleCall(mismatch.getOriginalMessage());
     }
+  }
+
+  private T bindIgnoringSurplusZeros(Call call) throws IncompatibleCall {
+    if (!hasArgument && areZero(call.args()) && areZero(call.kwargs().values())) {
+      return Json.read(reader, "{}");
+    }
+    try {
+      return bind(call);
+    } catch (IncompatibleCall | JacksonException misfit) {
+      List<String> args = call.args();
+      if (args.size() + call.kwargs().size() < 2
+          || args.isEmpty()
+          || !areZero(args.subList(1, args.size()))
+          || !areZero(call.kwargs().values())) {
+        throw misfit;
+      }
+      return Json.read(reader, args.getFirst());
+    }
+  }
+
+  private boolean areZero(Collection<String> values) {
+    for (String value : values) {
+      try (JsonParser parser = reader.createParser(value)) {
+        parser.nextToken();
+        if (!Zeros.skipIfZero(parser)) {
+          return false;
+        }
+      }
+    }
+    return true;
   }
 
   private T bind(Call call) throws IncompatibleCall {

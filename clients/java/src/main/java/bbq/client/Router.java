@@ -23,7 +23,8 @@ import java.util.concurrent.ConcurrentHashMap;
  * worker may know it, and its kind is logged as an error once a minute. An hour after it was due,
  * it fails like any other job. Such a job has an unknown kind, or a call that does not fit its
  * {@link Kind}: several arguments, a value of another type, or an unknown field at any depth. A
- * missing field is null, 0 or false.
+ * missing field is null, 0 or false. An unknown field or a further argument whose value is zero,
+ * such as null or an empty string, is ignored.
  */
 @SuppressWarnings("overloads") // See Handler.Async.
 public final class Router implements Handler {

@@ -133,6 +133,37 @@ class KindTest {
     assertEquals(new Place("a"), received(Place.class, "{'args':[{'city':'a','street':'b'}]}"));
   }
 
+  public static final class Bean {
+    public long id;
+  }
+
+  @Test
+  void anUnknownFieldOrArgumentIsIgnoredOnlyIfItIsZero() {
+    List<String> calls =
+        List.of(
+            "{'args':[{'new':%s,'user_id':7}]}",
+            "{'args':[{'user_id':7,'language':null,'address':null,'new':%s}]}",
+            "{'args':[{'address':{'new':%s},'user_id':7}]}",
+            "{'kwargs':{'user_id':7,'new':%s}}",
+            "{'args':[7,%s],'names':['user_id','new']}",
+            "{'args':[{'user_id':7}],'kwargs':{'new':%s},'names':['welcome']}",
+            "{'args':[{'user_id':7},%s]}");
+    String zeros = "null false 0 -0.0 0e3 '' [] {} {'a':{'b':0},'c':[]} '0001-01-01T00:00:00Z'";
+    for (String zero : zeros.split(" ")) {
+      for (String call : calls) {
+        assertEquals(7, received(Welcome.class, call.formatted(zero)).userId(), call + zero);
+      }
+      assertEquals(7, received(Bean.class, "{'args':[{'new':%s,'id':7}]}".formatted(zero)).id);
+      assertNull(received(Void.class, "{'args':[%s]}".formatted(zero)));
+    }
+    for (String value : "true 1 1e-999 '0' [0] [[]] {'a':{'b':1}}".split(" ")) {
+      for (String call : calls) {
+        Outcome outcome = call(call.formatted(value)).run(failing(WELCOME, refusal));
+        assertEquals(Outcome.Kind.SNOOZED, outcome.kind(), call + value);
+      }
+    }
+  }
+
   @Test
   void aCallOfAnotherVersionIsSnoozedEvenAtTheLastAttempt() {
     Router router = failing(WELCOME.attempts(1), refusal);
