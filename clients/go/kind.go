@@ -30,6 +30,10 @@ const (
 	backoffLimitDefault      = time.Hour
 )
 
+// EnqueueTimeout is the timeout of a [Kind.Enqueue] whose context has no deadline. It outlasts an election, and is
+// shorter than [Deadline] because a web request may be waiting.
+const EnqueueTimeout = 10 * time.Second
+
 // Kind is a type of job with an argument of type T. Declare it once with [NewKind], and share it between the code
 // that enqueues and the worker. It is safe for concurrent use.
 //
@@ -174,10 +178,14 @@ type Enqueuer interface {
 
 // Enqueue publishes [Kind.Message] to the kind's queue, with the errors of [Client.Publish]. The result has the
 // job's ID. Enqueue creates a missing queue, or fails with PermissionDenied if the token may not do that.
+//
+// It gives up at the deadline of ctx, or without one after [EnqueueTimeout]. The job may then still have been stored.
 func (k Kind[T]) Enqueue(ctx context.Context, client Enqueuer, arg T) (Published, error) {
 	if err := k.config.checkHasQueue(); err != nil {
 		return Published{}, err
 	}
+	ctx, cancel := withDeadline(ctx, EnqueueTimeout)
+	defer cancel()
 	message := k.Message(arg)
 	published, err := client.Publish(ctx, k.config.queue, message)
 	lacksWindow := k.config.window != 0 && hasReason(err, "DEDUPLICATION_DISABLED")

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"connectrpc.com/connect/v2"
@@ -237,6 +238,26 @@ func TestEnqueueCreatesAMissingQueueIfTheTokenMay(t *testing.T) {
 	is(t, "not JSON", CodeOf(errorOf(kind.Enqueue(ctx, client, math.NaN()))), connect.CodeInvalidArgument)
 	is(t, "the first job", must(kind.Enqueue(ctx, client, 1)), Published{1, false, "unique"})
 	is(t, "the second job", must(kind.Enqueue(ctx, client, 2)), Published{1, true, "unique"})
+}
+
+// silentServer answers no publish.
+type silentServer struct{ Enqueuer }
+
+func (silentServer) Publish(ctx context.Context, _ string, _ Message) (Published, error) {
+	<-ctx.Done()
+	return Published{}, ctx.Err()
+}
+
+func TestAnEnqueueGivesUpAfter10SecondsOrAtTheCallersDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		patient, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		started := time.Now()
+		says(t, errorOf(NewKind[int]("a", Queue("q")).Enqueue(t.Context(), silentServer{}, 1)), "deadline")
+		is(t, "the default", time.Since(started), 10*time.Second)
+		says(t, errorOf(NewKind[int]("a", Queue("q")).Enqueue(patient, silentServer{}, 1)), "deadline")
+		is(t, "the caller's", time.Since(started), time.Minute)
+	})
 }
 
 func TestAKindDeclaresTheDeduplicationWindowOfItsQueue(t *testing.T) {

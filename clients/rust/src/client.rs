@@ -28,6 +28,9 @@ use crate::{Error, Profile, Protocol};
 /// The default deadline of a call, including its retries: 30 s. See [`Client::with_deadline`].
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
+/// The default deadline of [`Kind::enqueue`](crate::Kind::enqueue), for which a web request may be waiting: 10 s.
+pub const ENQUEUE_DEADLINE: Duration = Duration::from_secs(10);
+
 /// How long [`Client::close`] waits for unconfirmed publishes. The timeout is generous, because giving up
 /// loses messages.
 const CLOSE_PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,6 +53,7 @@ const CLOSE_SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Client {
     pub(crate) rpc: Rpc,
+    pub(crate) enqueue_deadline: Duration,
     consumer_name: Arc<str>,
     pub(crate) producers: Producers,
     pub(crate) batchers: Batchers,
@@ -109,6 +113,7 @@ impl Client {
     pub fn connect_lazily(profile: &Profile) -> Result<Self, Error> {
         Ok(Self {
             rpc: Rpc { channel: Channel::new(profile)?, deadline: DEADLINE, tracing: Tracing::GLOBAL },
+            enqueue_deadline: ENQUEUE_DEADLINE,
             consumer_name: "".into(),
             producers: Producers::default(),
             batchers: Batchers::default(),
@@ -120,10 +125,10 @@ impl Client {
         })
     }
 
-    /// A clone whose calls have this deadline. The clone shares the connection.
+    /// A clone whose calls and enqueues have this deadline. The clone shares the connection.
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Self {
-        Self { rpc: self.rpc.with_deadline(deadline), ..self.clone() }
+        Self { rpc: self.rpc.with_deadline(deadline), enqueue_deadline: deadline, ..self.clone() }
     }
 
     /// A clone whose consumers appear under `name` (at most 128 bytes) in `bbq leases`. A subscription or a

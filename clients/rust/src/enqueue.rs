@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
+use tokio::time::Instant;
 
 use crate::message::random_job_id;
 use crate::{Client, Error, Kind, Message, Published, call};
@@ -46,6 +47,9 @@ impl<A: Serialize> Kind<A> {
     ///
     /// Awaiting it fails like [`Kind::message`] and [`Client::publish`], and with [`Error::PermissionDenied`] if
     /// the queue is missing and the token may not create it. A kind without a queue gives [`Error::InvalidArgument`].
+    ///
+    /// It gives up after [`ENQUEUE_DEADLINE`](crate::ENQUEUE_DEADLINE), or the time of [`Client::with_deadline`].
+    /// The job may then still have been stored.
     pub fn enqueue(&self, client: &Client, argument: &A) -> Enqueue {
         let message = self.options.check_has_queue().and_then(|()| self.message(argument));
         Enqueue { client: client.clone(), queue: self.queue_name(), message }
@@ -95,10 +99,13 @@ impl Enqueue {
         let Self { client, queue, message } = self;
         let message = message?;
         let id = message.id.clone();
-        let Published { sequence, duplicate } = match client.publish(queue, message.clone()).await {
+        let started = Instant::now();
+        // The calls share one deadline.
+        let client = || client.with_deadline(client.enqueue_deadline.saturating_sub(started.elapsed()));
+        let Published { sequence, duplicate } = match client().publish(queue, message.clone()).await {
             Err(error) if error.reason() == Some("QUEUE_NOT_FOUND") => {
-                client.ensure_queue(queue).await?;
-                client.publish(queue, message).await?
+                client().ensure_queue(queue).await?;
+                client().publish(queue, message).await?
             }
             result => result?,
         };

@@ -83,7 +83,7 @@ mod worker;
 mod zero;
 
 pub use admin::{Page, PageRequest, Responses};
-pub use client::{Client, DEADLINE};
+pub use client::{Client, DEADLINE, ENQUEUE_DEADLINE};
 pub use connection::{Channel, Protocol};
 pub use delivery::{Delivery, PROGRESS_BYTES_MAX, RESULT_BYTES_MAX};
 pub use enqueue::{Enqueue, Enqueued};

@@ -208,6 +208,19 @@ async fn a_kind_has_no_default_queue_that_applications_could_share() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_enqueue_gives_up_after_10_s_or_at_the_clients_deadline() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let profile = Profile::new(format!("http://{}", silent.local_addr().unwrap()));
+    let client = Client::connect_lazily(&profile).unwrap();
+    for (client, seconds) in [(client.clone(), 10), (client.with_deadline(60 * SECOND), 60)] {
+        let started = Instant::now();
+        PLAIN.queue("q").enqueue(&client, &Step::Succeed).await.unwrap_err();
+        let elapsed = started.elapsed();
+        assert!(elapsed.abs_diff(seconds * SECOND) <= SECOND, "{elapsed:?}");
+    }
+}
+
 #[tokio::test]
 async fn a_long_progress_is_cut_between_characters() {
     let reports = async |job: Delivery| job.report_progress(format!("a{}", "😀".repeat(300)));

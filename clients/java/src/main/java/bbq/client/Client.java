@@ -59,6 +59,9 @@ public final class Client implements AutoCloseable {
   /** The default deadline of a call, retries included. */
   public static final Duration DEADLINE = Duration.ofSeconds(30);
 
+  /** The default deadline of {@link Kind#enqueue}, for which a web request may be waiting. */
+  public static final Duration ENQUEUE_DEADLINE = Duration.ofSeconds(10);
+
   /** The server's limit on the size of a page. */
   private static final int PAGE_SIZE_MAX = 1_000;
 
@@ -66,6 +69,7 @@ public final class Client implements AutoCloseable {
   private final Producers producers;
   private final Batcher batcher;
   private final Duration timeout;
+  private final Duration enqueueTimeout;
   private final Outstanding outstanding;
 
   private Client(
@@ -73,11 +77,13 @@ public final class Client implements AutoCloseable {
       Producers producers,
       Batcher batcher,
       Duration timeout,
+      Duration enqueueTimeout,
       Outstanding outstanding) {
     this.connection = connection;
     this.producers = producers;
     this.batcher = batcher;
     this.timeout = timeout;
+    this.enqueueTimeout = enqueueTimeout;
     this.outstanding = outstanding;
   }
 
@@ -135,16 +141,16 @@ public final class Client implements AutoCloseable {
             connection, producers, Batcher.Limits.DEFAULT, Batcher.OnFailure.CONTINUE, DEADLINE);
     Outstanding outstanding = new Outstanding(connection.log());
     connection.whenDropped(outstanding::release);
-    return new Client(connection, producers, batcher, DEADLINE, outstanding);
+    return new Client(connection, producers, batcher, DEADLINE, ENQUEUE_DEADLINE, outstanding);
   }
 
   /**
-   * Returns a client that shares this connection and gives each call this deadline, retries
-   * included.
+   * Returns a client that shares this connection and gives each call and each {@link Kind#enqueue}
+   * this deadline, retries included.
    */
   public Client withDeadline(Duration other) {
-    return new Client(
-        connection, producers, batcher, Objects.requireNonNull(other, "deadline"), outstanding);
+    Objects.requireNonNull(other, "deadline");
+    return new Client(connection, producers, batcher, other, other, outstanding);
   }
 
   /** Returns the profile's URL. */
@@ -682,6 +688,15 @@ public final class Client implements AutoCloseable {
   @Override
   public void close() {
     outstanding.close(connection);
+  }
+
+  Deadline enqueueDeadline() {
+    return Waits.deadline(enqueueTimeout);
+  }
+
+  /** Returns a client for the next of several calls that share a deadline. */
+  Client until(Deadline shared) {
+    return withDeadline(Waits.left(shared));
   }
 
   private Deadline deadline() {

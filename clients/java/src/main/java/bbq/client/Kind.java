@@ -1,6 +1,7 @@
 package bbq.client;
 
 import bbq.v1.DeliveryMode;
+import io.grpc.Deadline;
 import io.grpc.Status;
 import java.time.Duration;
 import java.util.Collections;
@@ -194,6 +195,9 @@ public final class Kind<T> {
    * Publishes a job, and waits for the confirmation, which has the job's id. A missing queue is created with default
    * settings, which needs the permission {@code manage}. Throws like {@link #message} and {@link
    * Client#publish(String, Message)}.
+   *
+   * <p>It gives up after {@link Client#ENQUEUE_DEADLINE}, or the time of {@link
+   * Client#withDeadline}. The job may then still have been stored.
    */
   public Published enqueue(Client client, T argument) {
     return enqueue(client, argument, UnaryOperator.identity());
@@ -205,15 +209,16 @@ public final class Kind<T> {
    */
   public Published enqueue(Client client, T argument, UnaryOperator<Message> options) {
     Message message = Objects.requireNonNull(options.apply(message(argument)), "message");
+    Deadline deadline = client.enqueueDeadline();
     try {
-      return client.publish(queue(), message).withId(message.id());
+      return client.until(deadline).publish(queue(), message).withId(message.id());
     } catch (CallException error) {
       if (!error.hasReason("QUEUE_NOT_FOUND")) {
         throw error;
       }
     }
-    client.ensureQueue(queue);
-    return client.publish(queue, message).withId(message.id());
+    client.until(deadline).ensureQueue(queue);
+    return client.until(deadline).publish(queue, message).withId(message.id());
   }
 
   KindCodec<T> codec() {

@@ -26,6 +26,7 @@ import java.io.IOException;
 import java.io.PrintWriter;
 import java.io.StringWriter;
 import java.time.Duration;
+import java.time.temporal.ChronoUnit;
 import java.util.List;
 import java.util.Set;
 import java.util.UUID;
@@ -124,6 +125,23 @@ class KindWorkerTest {
     assertEquals(
         List.of(expected),
         metric.getHistogramData().getPoints().stream().map(PointData::getAttributes).toList());
+  }
+
+  @Test
+  void anEnqueueHasTenSecondsUnlessItsClientHasADeadline() throws Exception {
+    try (Relay relay = new Relay();
+        Client relayed = relay.client()) {
+      assertTrue(timeoutOfEnqueue(relay, relayed).compareTo(Duration.ofSeconds(10)) <= 0);
+      assertTrue(timeoutOfEnqueue(relay, relayed.withDeadline(HOUR)).toSeconds() > 10);
+    }
+  }
+
+  /** Returns the time that the server gets to create the queue of a job. */
+  private static Duration timeoutOfEnqueue(Relay relay, Client relayed) {
+    Kind.of("tick", Void.class).queue("q-" + UUID.randomUUID()).enqueue(relayed, null);
+    String header = relay.calls("UpdateQueue").getLast().header("grpc-timeout");
+    ChronoUnit unit = header.endsWith("m") ? ChronoUnit.MILLIS : ChronoUnit.MICROS;
+    return Duration.of(Long.parseLong(header.substring(0, header.length() - 1)), unit);
   }
 
   @Test
