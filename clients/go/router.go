@@ -98,23 +98,38 @@ func (r *Router) shouldLog(kind string) bool {
 // WorkRouter is [Client.WorkQueues] for every queue that a registered [Kind] declares. Each of these queues can
 // call any handler of the router.
 //
-// It first waits for the server, and creates missing queues. A queue gets the longest [DeduplicationWindow] that its
-// kinds declare. If that changes nothing, the token needs only the permission consume. It fails with
-// FailedPrecondition if a kind's queue is [AtMostOnce]. If a queue allows fewer attempts or less time than a kind,
+// It first waits for the server, creates missing queues, and ensures the schedules of [Registration.Cron].
+// A queue gets the longest [DeduplicationWindow] that its kinds declare.
+// If that changes nothing and no kind is periodic, the token needs only the permission consume.
+// It fails with FailedPrecondition if a kind's queue is [AtMostOnce]. If a queue allows fewer attempts or less time than a kind,
 // the queue's limit applies, and the worker logs a warning.
 func (c *Client) WorkRouter(ctx context.Context, router *Router, options ...WorkOption) error {
-	if router == nil || len(router.runners) == 0 {
-		return errors.New("the router has no Kind, so it names no queue; call Kind.Register, " +
-			"or pass Router.Handle to Client.Work")
+	queues, err := router.queues()
+	if err != nil {
+		return err
 	}
 	handlers := map[string]Handler{}
-	for _, runner := range router.runners {
-		if err := runner.checkHasQueue(); err != nil {
-			return err
-		}
-		handlers[runner.queue] = router.Handle
+	for _, queue := range queues {
+		handlers[queue] = router.Handle
 	}
 	return c.work(ctx, handlers, router, options)
+}
+
+// queues returns the queues that the kinds declare, in order. It accepts a nil receiver.
+func (r *Router) queues() ([]string, error) {
+	if r == nil || len(r.runners) == 0 {
+		return nil, errors.New("the router has no Kind, so it names no queue; call Kind.Register, " +
+			"or pass Router.Handle to Client.Work")
+	}
+	var queues []string
+	for _, runner := range r.runners {
+		if err := runner.checkHasQueue(); err != nil {
+			return nil, err
+		}
+		queues = append(queues, runner.queue)
+	}
+	slices.Sort(queues)
+	return slices.Compact(queues), nil
 }
 
 // adopting applies a kind's options also to a job that fails in a middleware before it reaches the router.
@@ -127,7 +142,7 @@ func (r *Router) adopting(handler Handler) Handler {
 	}
 }
 
-// prepareQueues fits each kind to its queue. It returns nil if the worker is stopped meanwhile.
+// prepareQueues fits each kind to its queue, and ensures the schedules. It returns nil if the worker is stopped meanwhile.
 func (c *Client) prepareQueues(ctx context.Context, router *Router) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -142,14 +157,19 @@ func (c *Client) prepareQueues(ctx context.Context, router *Router) error {
 	for _, name := range slices.Sorted(maps.Keys(router.runners)) {
 		runner := router.runners[name]
 		if settings[runner.queue] == nil {
-			found, err := c.waitForQueue(ctx, runner.queue, longestWindow[runner.queue].queueSettings())
+			err := c.waitForServer(ctx, runner.queue, func(ctx context.Context) (err error) {
+				settings[runner.queue], err = c.ensureQueue(ctx, runner.queue, longestWindow[runner.queue].queueSettings())
+				if err != nil {
+					return err
+				}
+				return c.ensureCronSchedules(ctx, router, runner.queue)
+			})
 			if ctx.Err() != nil {
 				return nil
 			}
 			if err != nil {
 				return err
 			}
-			settings[runner.queue] = found
 		}
 		limits, err := runner.fitTo(settings[runner.queue], c.telemetry.logger())
 		if err != nil {
@@ -160,15 +180,13 @@ func (c *Client) prepareQueues(ctx context.Context, router *Router) error {
 	return nil
 }
 
-// waitForQueue repeats ensureQueue for as long as an outage lasts.
-func (c *Client) waitForQueue(
-	ctx context.Context, queue string, declared []QueueSetting,
-) (*bbqv1.QueueSettings, error) {
+// waitForServer repeats a step of a worker's start for as long as an outage lasts.
+func (c *Client) waitForServer(ctx context.Context, queue string, step func(context.Context) error) error {
 	var retries backoff
 	for hasWarned := false; ; hasWarned = true {
 		started := time.Now()
 		attempt, cancel := context.WithTimeout(ctx, answerTimeout)
-		settings, err := c.ensureQueue(attempt, queue, declared)
+		err := step(attempt)
 		cancel()
 		failure, hasFailed := errors.AsType[*Error](err)
 		if !hasFailed {
@@ -176,12 +194,12 @@ func (c *Client) waitForQueue(
 				// A warning, so that every log that shows the outage also shows its end.
 				c.telemetry.logger().Warn("bbq: the server is back", "queue", queue)
 			}
-			return settings, err
+			return err
 		}
 		mayPass := failure.kind == transient || failure.kind == serverDown ||
 			failure.Code == connect.CodeDeadlineExceeded || c.connection.credentials.awaitsRenewal(failure)
 		if ctx.Err() != nil || !mayPass {
-			return nil, err
+			return err
 		}
 		if !hasWarned {
 			c.telemetry.logger().Warn("bbq: the worker is waiting for the server", "queue", queue, "error", err)

@@ -58,7 +58,10 @@ func (e *TimeoutError) Error() string {
 func (e *TimeoutError) Unwrap() error { return context.DeadlineExceeded }
 
 // Registration is a kind's handler in a [Router]; see [Kind.Register].
-type Registration[T any] struct{ runner *runner }
+type Registration[T any] struct {
+	kind   Kind[T]
+	runner *runner
+}
 
 // Register adds the kind's handler to a router. It has the rules and the panics of [Router.On].
 //
@@ -106,7 +109,7 @@ func (k Kind[T]) Register(
 		router.runners = map[string]*runner{}
 	}
 	router.runners[r.name] = r
-	return Registration[T]{r}
+	return Registration[T]{k, r}
 }
 
 // OnFailure sets the hook that runs when a job has failed for good: at its last attempt, or with a [Permanent]
@@ -142,6 +145,8 @@ type runner struct {
 	grace time.Duration
 	// hook may be nil.
 	hook func(ctx context.Context, job *Delivery, failure error) error
+	// schedule is nil unless the kind is periodic.
+	schedule *ScheduleSpec
 	// limits is nil unless [Client.WorkRouter] has read the settings of the kind's queue.
 	limits atomic.Pointer[queueLimits]
 

@@ -125,6 +125,10 @@ func (c *Client) work(ctx context.Context, handlers map[string]Handler, router *
 		if ctx.Err() != nil || c.closing.Err() != nil {
 			return nil
 		}
+		for queue := range handlers {
+			// Beside the worker, because no job may wait for a mere warning.
+			go c.reportUndeclared(ctx, router, queue)
+		}
 	}
 
 	// Handlers keep the values of ctx but must outlive it by the grace period.

@@ -62,13 +62,18 @@ func main() {
 	var router bbq.Router
 	stopped := make(chan error, 1)
 	CALLS
+	// The worker ensures the schedule in the background.
+	for schedules := []bbq.Schedule{}; len(schedules) == 0; {
+		schedules, err = client.ListSchedules(ctx, "shop")
+		check(schedules, err)
+	}
 }
 """
 
 
 def test_the_calls_beside_rivers_and_asynqs_work_as_printed(shell):
-    declare, handle, work, *calls = column("BBQ in Go")
-    lines = [declare, handle, work, *(f"check({call})" for call in calls)]
+    declare, handle, cron, work, *calls = column("BBQ in Go")
+    lines = [declare, handle, cron, work, *(f"check({call})" for call in calls)]
     (directory := shell.directory / "go").mkdir()
     binaries = build_go(directory, {"calls": GO_PROGRAM.replace("CALLS", "\n".join(lines))})
     shell.serve()

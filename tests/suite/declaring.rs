@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use bbq_client::proto::{Grant, Permission};
+use bbq_client::proto::{Grant, MissedPolicy, Permission};
 use bbq_client::testing::TestServer;
 use bbq_client::{
     CancellationToken, CircuitBreaker, Client, Delivery, DeliveryMode, Error, HandlerError, JobState, Kind,
@@ -275,6 +275,53 @@ async fn ensuring_a_schedule_replaces_its_settings_and_keeps_its_pause() {
     client.run_schedule("s").await.unwrap();
     work_once(Router::new().handle(DOUBLE, double), client).await.unwrap();
     assert_eq!(client.get_message("tasks", "nightly").await.unwrap().result, "14");
+}
+
+/// A router whose kinds all have this cron expression and the argument 7.
+fn periodic(expression: &str, names: &[&'static str]) -> Router {
+    names.iter().fold(Router::new(), |router, name| {
+        let kind = Kind::new(name).queue("tasks");
+        router.handle(kind, double).cron(kind, expression, "Europe/Berlin", &7)
+    })
+}
+
+#[tokio::test]
+async fn a_worker_ensures_its_schedules_or_says_why_it_cannot() {
+    let server = server().await;
+    let client = server.client();
+    work_once(periodic("@every 1s", &["mail:send"]), client).await.unwrap();
+    let schedule = client.all_schedules("tasks").await.unwrap().remove(0).spec.unwrap();
+    let run = schedule.message.unwrap();
+    assert_eq!((&*schedule.time_zone, &*run.id), ("Europe/Berlin", "cron:mail:send"));
+    assert_eq!(run.body, r#"{"args":[7]}"#);
+
+    let result = work_once(periodic("sometimes", &["a"]), client).await;
+    let Err(Error::InvalidArgument(details)) = result else { panic!("{result:?}") };
+    assert!(details.message.contains(r#"the kind "a""#), "{details:?}");
+    let result = work_once(periodic("@yearly", &["a"]), &client_with(&server, Permission::Consume).await).await;
+    let Err(Error::PermissionDenied(details)) = result else { panic!("{result:?}") };
+    assert!(details.message.contains("manage"), "{details:?}");
+}
+
+#[tokio::test]
+async fn only_a_sync_deletes_an_undeclared_schedule_and_an_operators_settings_stay() {
+    let server = server().await;
+    let client = server.client();
+    periodic("@yearly", &["double", "removed", "never-run"]).sync_schedules(client).await.unwrap();
+    let mut tuned = ScheduleSpec::new("@yearly", "tasks");
+    client.ensure_schedule("by-hand", tuned.clone()).await.unwrap();
+    tuned.set_missed(MissedPolicy::Skip);
+    client.ensure_schedule("tasks.cron.double", ScheduleSpec { paused: true, ..tuned }).await.unwrap();
+
+    DOUBLE.enqueue(client, &1).await.unwrap();
+    work_once(periodic("@monthly", &["double"]), client).await.unwrap();
+    let kept = client.get_schedule("tasks.cron.double").await.unwrap().spec.unwrap();
+    assert_eq!((&*kept.cron, kept.paused, kept.missed()), ("@monthly", true, MissedPolicy::Skip));
+
+    client.run_schedule("tasks.cron.removed").await.unwrap();
+    periodic("@monthly", &["double"]).sync_schedules(client).await.unwrap();
+    assert_eq!(client.all_schedules("tasks").await.unwrap().len(), 2);
+    assert_eq!(client.get_message("tasks", "cron:removed").await.unwrap().state(), JobState::Cancelled);
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bbq_client::{Client, Delivery, Error, HandlerError, Kind, Router, ScheduleSpec};
+use bbq_client::{Client, Delivery, Error, HandlerError, Kind, Router};
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
@@ -34,11 +34,10 @@ async fn main() -> Result<(), Error> {
     let client = Client::from_env().await?;
     WELCOME.enqueue(&client, &Welcome { user_id: 7 }).id("welcome-7").delay(Duration::from_secs(1)).await?;
 
-    client.ensure_queue(DIGEST.queue_name()).await?;
-    let run = DIGEST.message(&())?.id("digest"); // with an id, runs never overlap
-    let nightly = ScheduleSpec::new("0 3 * * *", DIGEST.queue_name()).with_message(run);
-    client.ensure_schedule("digest", nightly).await?;
-
-    let router = Router::new().handle(WELCOME, welcome).on_failure(WELCOME, give_up).handle(DIGEST, digest);
+    let router = Router::new()
+        .handle(WELCOME, welcome)
+        .on_failure(WELCOME, give_up)
+        .handle(DIGEST, digest)
+        .cron(DIGEST, "0 3 * * *", "Europe/Berlin", &());
     router.work(&client).concurrency(8).await
 }

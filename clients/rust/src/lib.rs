@@ -35,6 +35,7 @@ mod batcher;
 mod call;
 mod client;
 mod connection;
+mod cron;
 mod delivery;
 mod enqueue;
 mod ensure;

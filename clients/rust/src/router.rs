@@ -7,13 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use crate::cron::CronSchedules;
 use crate::error::Origin;
 use crate::retry::Backoff;
 use crate::runner::{Runner, WaitingJobs};
-use crate::{CallError, Client, Delivery, Error, HandlerError, Kind, Next, Work, warnings};
+use crate::{CallError, Client, Delivery, Error, HandlerError, Kind, Next, ScheduleSpec, Work, warnings};
 
 /// The deadline of each call of the checks at start. An outage is logged after the first.
 const CHECK_DEADLINE: Duration = Duration::from_secs(10);
@@ -43,6 +45,7 @@ pub struct Router {
     handlers: HashMap<String, Next>,
     /// The runner of each kind that `handle` has added.
     runners: BTreeMap<&'static str, Arc<Runner>>,
+    schedules: CronSchedules,
     waiting: WaitingJobs,
 }
 
@@ -102,6 +105,42 @@ impl Router {
         self
     }
 
+    /// Also runs `kind` with `argument` at the times of a [cron expression](ScheduleSpec::new). `time_zone` is an
+    /// IANA name, such as `Europe/Berlin` or `UTC`.
+    ///
+    /// [`work`](Self::work) creates or updates the schedule `QUEUE.cron.KIND` once it has reached the server, which
+    /// needs the grant `manage`. A paused schedule stays paused. Every run has the id `cron:KIND`, so runs never
+    /// overlap.
+    ///
+    /// # Panics
+    /// If `kind` has a schedule already, or was not added with [`handle`](Self::handle) before.
+    #[track_caller]
+    pub fn cron<A: Serialize>(mut self, kind: Kind<A>, expression: &str, time_zone: &str, argument: &A) -> Self {
+        let Some(runner) = self.runners.get(kind.name()) else {
+            panic!("the kind {:?} has a schedule but no handler; call `handle` before `cron`", kind.name());
+        };
+        let times = ScheduleSpec::new(expression, runner.options().queue).with_time_zone(time_zone);
+        self.schedules.add(runner.options(), times, kind.message(argument));
+        self
+    }
+
+    /// Makes the schedules of the kinds' queues match the [periodic kinds](Self::cron). It creates and updates
+    /// schedules as [`work`](Self::work) does. It also deletes those that no kind declares, and cancels their run
+    /// if the router has no handler for it. It needs the grant `manage`, and runs no job, so call it at the end of
+    /// a deploy.
+    ///
+    /// # Errors
+    /// Those of `work`, and those of any call.
+    pub async fn sync_schedules(&self, client: &Client) -> Result<(), Error> {
+        let kinds: Vec<_> = self.runners.values().cloned().collect();
+        check_declarations(&kinds)?;
+        prepare(client, &kinds, &self.schedules).await?;
+        for queue in queues_of(&kinds) {
+            self.schedules.delete_undeclared(client, queue, |kind| self.handlers.contains_key(kind)).await?;
+        }
+        Ok(())
+    }
+
     /// Adds a handler for the messages of `kind`, whatever their bodies are. The empty kind matches messages that
     /// have none.
     ///
@@ -124,18 +163,21 @@ impl Router {
     /// [`Client::work`]. Middleware runs outside a kind's timeout, and the attempts, backoff and hook apply to what
     /// the outermost middleware returns.
     ///
-    /// At its start, the worker waits for the server, and creates each missing queue with default settings. It
-    /// never changes an existing queue, and needs only the grant `consume` for one. If a queue allows fewer
+    /// At its start, the worker waits for the server, creates each missing queue with default settings, and
+    /// ensures the [schedules](Self::cron).
+    /// It never changes an existing queue, and needs only the grant `consume` for one. If a queue allows fewer
     /// attempts or less time than a kind, the queue's limit applies, with a warning. The worker fails with:
     ///
     /// - [`Error::FailedPrecondition`] if a kind has an at-most-once queue;
-    /// - [`Error::PermissionDenied`] if a queue is missing, and the token may not create it;
-    /// - [`Error::InvalidArgument`] if [`handle`](Self::handle) has added no kind, or a kind has no queue.
+    /// - [`Error::PermissionDenied`] if a queue is missing or a kind is periodic, and the token lacks `manage`;
+    /// - [`Error::InvalidArgument`] if [`handle`](Self::handle) has added no kind, or a kind has no queue or a
+    ///   bad schedule.
     pub fn work(self, client: &Client) -> Work {
         let runners = self.runners.clone();
         let kinds: Vec<_> = runners.values().cloned().collect();
         let queues = queues_of(&kinds);
-        let mut work = Work::new(client).after(check_at_start(client.with_deadline(CHECK_DEADLINE), kinds));
+        let checks = check_at_start(client.with_deadline(CHECK_DEADLINE), kinds, self.schedules.clone());
+        let mut work = Work::new(client).after(checks);
         let handler = self.into_handler();
         for queue in queues {
             work = work.queue(queue, handler.clone());
@@ -150,7 +192,8 @@ impl Router {
     }
 
     /// Returns a handler for [`Client::work`] or [`TestDelivery::run`](crate::testing::TestDelivery::run). Clone
-    /// it for several queues. The kinds' options and hooks apply, but no queue is created or checked.
+    /// it for several queues. The kinds' options and hooks apply, but no queue is created or checked, and no
+    /// schedule is ensured.
     pub fn into_handler(self) -> impl Fn(Delivery) -> BoxFuture<'static, Result<(), HandlerError>> + Clone {
         let router = Arc::new(self);
         move |job| match router.handlers.get(job.kind()) {
@@ -165,22 +208,27 @@ impl Router {
     }
 }
 
-/// Checks the kinds against their queues, and waits for the server for as long as that takes.
-async fn check_at_start(client: Client, kinds: Vec<Arc<Runner>>) -> Result<(), Error> {
+fn check_declarations(kinds: &[Arc<Runner>]) -> Result<(), Error> {
     if kinds.is_empty() {
         return Err(Error::InvalidArgument(CallError::local(
             "the router has no kind that declares a queue; add one with `Router::handle`, or pass \
              `into_handler()` to `Client::work`",
         )));
     }
-    for kind in &kinds {
+    for kind in kinds {
         kind.options().check_has_queue()?;
     }
+    Ok(())
+}
+
+/// Prepares the queues and the schedules, and waits for the server for as long as that takes.
+async fn check_at_start(client: Client, kinds: Vec<Arc<Runner>>, schedules: CronSchedules) -> Result<(), Error> {
+    check_declarations(&kinds)?;
     let mut backoff = Backoff::default();
     let mut is_waiting = false;
     loop {
         let started = Instant::now();
-        let Err(error) = check_queues(&client, &kinds).await else { break };
+        let Err(error) = prepare(&client, &kinds, &schedules).await else { break };
         let is_outage = client.rpc.should_repeat(&error) || matches!(error, Error::DeadlineExceeded(_));
         if !is_outage || error.origin() == Origin::Misconfiguration {
             return Err(error);
@@ -194,6 +242,12 @@ async fn check_at_start(client: Client, kinds: Vec<Arc<Runner>>) -> Result<(), E
     if is_waiting {
         warnings::warn("the worker has reached the server");
     }
+    // Beside the worker, because no job may wait for a mere warning.
+    tokio::spawn(warnings::keep_subscriber(async move {
+        for queue in queues_of(&kinds) {
+            schedules.report_undeclared(&client, queue).await;
+        }
+    }));
     Ok(())
 }
 
@@ -201,12 +255,12 @@ fn queues_of(kinds: &[Arc<Runner>]) -> BTreeSet<&'static str> {
     kinds.iter().map(|kind| kind.options().queue).collect()
 }
 
-async fn check_queues(client: &Client, kinds: &[Arc<Runner>]) -> Result<(), Error> {
+async fn prepare(client: &Client, kinds: &[Arc<Runner>], schedules: &CronSchedules) -> Result<(), Error> {
     for name in queues_of(kinds) {
         let settings = client.ensure_queue(name).await?.settings.unwrap_or_default();
         for kind in kinds.iter().filter(|kind| kind.options().queue == name) {
             kind.fit_to(&settings)?;
         }
     }
-    Ok(())
+    schedules.ensure(client).await
 }

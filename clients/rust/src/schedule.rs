@@ -55,8 +55,17 @@ impl Client {
     /// [`Error::InvalidArgument`] for a bad cron expression or time zone, [`Error::NotFound`] without the
     /// queue, [`Error::ResourceExhausted`] if there are too many schedules, and those of any call.
     pub async fn ensure_schedule(&self, name: &str, spec: ScheduleSpec) -> Result<Schedule, Error> {
-        let request =
-            proto::UpdateScheduleRequest { allow_missing: true, ..update_request(name, spec, Vec::new()) };
+        self.ensure_schedule_fields(name, spec, Vec::new()).await
+    }
+
+    /// Like [`Client::ensure_schedule`], but changes only the fields in `mask`, unless that is empty.
+    pub(crate) async fn ensure_schedule_fields(
+        &self,
+        name: &str,
+        spec: ScheduleSpec,
+        mask: Vec<String>,
+    ) -> Result<Schedule, Error> {
+        let request = proto::UpdateScheduleRequest { allow_missing: true, ..update_request(name, spec, mask) };
         self.send_update_schedule(request).await
     }
 

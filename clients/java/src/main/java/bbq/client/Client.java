@@ -261,6 +261,24 @@ public final class Client implements AutoCloseable {
   }
 
   /**
+   * Makes the schedules of the router's queues match its {@link Router#cron periodic kinds}. It
+   * creates and updates schedules as a worker does. It also deletes those that no kind declares,
+   * and cancels their run if the router has no handler for it. It needs the permission {@code
+   * manage}, and runs no job, so call it at the end of a deploy.
+   *
+   * @throws IllegalArgumentException if the router has no {@code Kind}, or a kind has no queue
+   */
+  public void syncSchedules(Router router) {
+    List<CronSchedules> all = new ArrayList<>();
+    for (String queue : new QueueHandlers().on(router).byQueue().keySet()) {
+      ensureQueue(queue);
+      all.add(new CronSchedules(this, connection.log(), router, queue));
+    }
+    all.forEach(CronSchedules::ensure);
+    all.forEach(CronSchedules::deleteUndeclared);
+  }
+
+  /**
    * Stops a schedule, without its times counting as missed. Fails with {@code SCHEDULE_NOT_FOUND}
    * if there is none.
    */
@@ -550,7 +568,7 @@ public final class Client implements AutoCloseable {
   /**
    * Like {@link #work(QueueHandlers, WorkOptions)}, for every queue that the router's {@link Kind}s
    * declare. The worker first waits for the server, creates the missing queues with default
-   * settings, and warns of a queue that allows fewer attempts or less time than a kind. The queue's
+   * settings, ensures the {@link Router#cron schedules}, and warns of a queue that allows fewer attempts or less time than a kind. The queue's
    * limit then applies. The other {@code work} methods do that too,
    * for a router that serves the queue of one of its kinds.
    *

@@ -18,8 +18,16 @@ import java.util.concurrent.FutureTask;
  * the handler's thread or {@link #abandon} settles the job, never both.
  */
 final class KindAttempt<T> {
-  /** A kind with its functions. {@code hook} may be null. */
-  record Route<T>(Kind<T> kind, KindHandler<T> handler, KindHandler.FailureHook<T> hook) {}
+  /** A kind with its functions. {@code hook} and {@code schedule} may be null. */
+  record Route<T>(
+      Kind<T> kind,
+      KindHandler<T> handler,
+      KindHandler.FailureHook<T> hook,
+      ScheduleSpec schedule) {
+    Route<T> with(ScheduleSpec other) {
+      return new Route<>(kind, handler, hook, other);
+    }
+  }
 
   /**
    * How long a worker waits for the application's code.

@@ -76,7 +76,7 @@ public final class Router implements Handler {
    * @throws IllegalArgumentException if the kind has a handler already
    */
   public <T> Router on(Kind<T> kind, KindHandler<T> handler) {
-    return with(new Route<>(kind, handler, null));
+    return with(new Route<>(kind, handler, null, null));
   }
 
   /** Like {@link #on(Kind, KindHandler)}, for a handler that returns a result or a future. */
@@ -86,7 +86,7 @@ public final class Router implements Handler {
 
   /** Like {@link #on(Kind, KindHandler)}, with a hook for the final failure of a job. */
   public <T> Router on(Kind<T> kind, KindHandler<T> handler, FailureHook<T> hook) {
-    return with(new Route<>(kind, handler, Objects.requireNonNull(hook, "hook")));
+    return with(new Route<>(kind, handler, Objects.requireNonNull(hook, "hook"), null));
   }
 
   /** Like {@link #on(Kind, KindHandler.Async)}, with a hook for the final failure of a job. */
@@ -112,18 +112,65 @@ public final class Router implements Handler {
     return on(kind, (Handler) handler);
   }
 
+  /**
+   * Returns a copy that also runs a kind with this argument at the times of a {@link
+   * ScheduleSpec#of cron expression}.
+   *
+   * <p>A worker creates or updates the schedule {@code QUEUE.cron.KIND} once it has reached the
+   * server, which needs the permission {@code manage}. A paused schedule stays paused. Every run has
+   * the id {@code cron:KIND}, so runs never overlap.
+   *
+   * @param timeZone an IANA name, such as {@code Europe/Berlin} or {@code UTC}
+   * @throws IllegalArgumentException if the kind has no handler yet, no queue, or a schedule
+   *     already; and like {@link Kind#message}
+   */
+  public <T> Router cron(Kind<T> kind, String expression, String timeZone, T argument) {
+    Route<?> route = routes.get(kind.name());
+    if (route == null) {
+      throw new IllegalArgumentException(kind + " has no handler; call on before cron");
+    }
+    if (route.schedule() != null) {
+      throw new IllegalArgumentException(
+          kind + " has two schedules; remove one, or use Client.ensureSchedule");
+    }
+    ScheduleSpec spec =
+        ScheduleSpec.of(expression, route.kind().queue())
+            .timeZone(timeZone)
+            .message(kind.message(argument).id(CronSchedules.ID_PREFIX + kind.name()));
+    return replacing(route.with(spec));
+  }
+
   private Router with(Route<?> route) {
     Objects.requireNonNull(route.handler(), "handler");
     requireUnused(route.kind().name());
+    return replacing(route);
+  }
+
+  private Router replacing(Route<?> route) {
     Map<String, Route<?>> all = new LinkedHashMap<>(routes);
     all.put(route.kind().name(), route);
     return new Router(handlers, all, limits);
   }
 
   private void requireUnused(String kind) {
-    if (handlers.containsKey(kind) || routes.containsKey(kind)) {
+    if (handles(kind)) {
       throw new IllegalArgumentException("the kind \"" + kind + "\" has two handlers; remove one");
     }
+  }
+
+  boolean handles(String kind) {
+    return handlers.containsKey(kind) || routes.containsKey(kind);
+  }
+
+  /** Returns the schedules of the queue's periodic kinds, by the name of the kind. */
+  Map<String, ScheduleSpec> schedulesOf(String queue) {
+    Map<String, ScheduleSpec> schedules = new LinkedHashMap<>();
+    for (Route<?> route : routes.values()) {
+      if (route.schedule() != null && route.kind().isInQueue(queue)) {
+        schedules.put(route.kind().name(), route.schedule());
+      }
+    }
+    return schedules;
   }
 
   List<Kind<?>> kinds() {

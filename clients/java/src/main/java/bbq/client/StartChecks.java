@@ -9,7 +9,7 @@ import java.util.Map;
 
 /**
  * What a worker does before it takes jobs of a {@link Kind}: it creates the kinds' missing queues,
- * and fits their options to the queues' settings.
+ * fits their options to the queues' settings, and ensures their schedules.
  *
  * <p>Invariants: an existing queue is never changed, and needs only the permission {@code consume}.
  * A kind is checked only against the queue that it declares.
@@ -65,6 +65,8 @@ final class StartChecks {
     if (isOutageLogged) {
       connection.log().warn("the server is back");
     }
+    // Beside the worker, because no job may wait for a mere warning.
+    routersByQueue.forEach((queue, router) -> Threads.run(schedules(queue, router)::reportUndeclared));
   }
 
   private void check(String queue, Router router) {
@@ -72,5 +74,10 @@ final class StartChecks {
         UpdateQueueRequest.newBuilder().setName(queue).setAllowMissing(true).build();
     bbq.v1.Queue found = client.admin(calls -> calls.updateQueue(request)).getQueue();
     router.fitTo(queue, found.getSettings(), connection.log());
+    schedules(queue, router).ensure();
+  }
+
+  private CronSchedules schedules(String queue, Router router) {
+    return new CronSchedules(client, connection.log(), router, queue);
   }
 }

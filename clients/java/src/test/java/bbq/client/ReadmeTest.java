@@ -29,7 +29,7 @@ class ReadmeTest {
         String line =
             Fixtures.inBackground(() -> program.inputReader().lines().findFirst()).get().orElse("");
         assertEquals("welcome, user 7", line);
-        assertEquals("daily", server.client().getSchedule("daily").getSpec().getMessage().getId());
+        assertEquals("0 9 * * *", server.client().getSchedule("shop.cron.welcome").getSpec().getCron());
       } finally {
         program.destroyForcibly().waitFor();
       }
