@@ -99,10 +99,11 @@ func (r *Router) shouldLog(kind string) bool {
 // call any handler of the router.
 //
 // It first waits for the server, creates missing queues, and ensures the schedules of [Registration.Cron].
-// A queue gets the longest [DeduplicationWindow] that its kinds declare.
-// If that changes nothing and no kind is periodic, the token needs only the permission consume.
-// It fails with FailedPrecondition if a kind's queue is [AtMostOnce]. If a queue allows fewer attempts or less time than a kind,
-// the queue's limit applies, and the worker logs a warning.
+// A queue gets the longest [DeduplicationWindow] that its kinds declare. If that changes nothing and no kind is
+// periodic, the token needs only the permission consume.
+//
+// It fails with FailedPrecondition if a kind's queue is [AtMostOnce]. If a queue allows fewer attempts or less time
+// than a kind, the queue's limit applies, and the worker logs a warning.
 func (c *Client) WorkRouter(ctx context.Context, router *Router, options ...WorkOption) error {
 	queues, err := router.queues()
 	if err != nil {
@@ -142,7 +143,8 @@ func (r *Router) adopting(handler Handler) Handler {
 	}
 }
 
-// prepareQueues fits each kind to its queue, and ensures the schedules. It returns nil if the worker is stopped meanwhile.
+// prepareQueues fits each kind to its queue, and ensures the schedules. It returns nil if the worker is stopped
+// meanwhile.
 func (c *Client) prepareQueues(ctx context.Context, router *Router) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -298,7 +298,8 @@ async fn a_worker_ensures_its_schedules_or_says_why_it_cannot() {
     let result = work_once(periodic("sometimes", &["a"]), client).await;
     let Err(Error::InvalidArgument(details)) = result else { panic!("{result:?}") };
     assert!(details.message.contains(r#"the kind "a""#), "{details:?}");
-    let result = work_once(periodic("@yearly", &["a"]), &client_with(&server, Permission::Consume).await).await;
+    let result =
+        work_once(periodic("@yearly", &["a"]), &client_with(&server, Permission::Consume).await).await;
     let Err(Error::PermissionDenied(details)) = result else { panic!("{result:?}") };
     assert!(details.message.contains("manage"), "{details:?}");
 }

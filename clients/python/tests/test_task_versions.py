@@ -105,7 +105,7 @@ def test_an_argument_reaches_only_its_own_parameter(
     assert deliver(eval(f"lambda {sender}: None"), eval(f"lambda {receiver}: locals()"), *args) == expected
 
 
-ZEROS = [None, False, 0, -0.0, "", [], {}, {"a": {"b": 0}, "c": []}, "0001-01-01T00:00:00Z"]
+ZEROS: list[Any] = [None, False, 0, -0.0, "", [], {}, {"a": {"b": 0}, "c": []}, "0001-01-01T00:00:00Z"]
 
 
 @pytest.mark.parametrize("wrap", [lambda function: function, decorated], ids=["plain", "decorated"])
@@ -113,7 +113,9 @@ def test_a_new_parameter_is_ignored_only_if_it_is_zero(wrap: Function) -> None:
     old = wrap(lambda order, note="none": (order, note))
     new = wrap(lambda order, new=1, note="", *, other=1: None)
     for zero in ZEROS:
-        assert deliver(new, old, 7, zero, "", other=zero) == deliver(new, old, 7, new=zero, note="") == (7, "")
+        assert (
+            deliver(new, old, 7, zero, "", other=zero) == deliver(new, old, 7, new=zero, note="") == (7, "")
+        )
     for value in (True, 1, "0", [0], {"a": {"b": 1}}):
         assert deliver(new, old, 7, value) == deliver(new, old, 7, 0, other=value) == "snoozed"
 
@@ -123,7 +125,9 @@ def test_a_zero_is_dropped_only_by_a_worker_and_only_if_nothing_takes_it() -> No
         return order
 
     assert deliver(lambda *args, **kwargs: None, old, 7, None) == 7
-    consuming = functools.wraps(old)(lambda *args, **kwargs: (kwargs.pop("notify", True), old(*args, **kwargs)))
+    consuming = functools.wraps(old)(
+        lambda *args, **kwargs: (kwargs.pop("notify", True), old(*args, **kwargs))
+    )
     assert deliver(consuming, consuming, 7, notify=False, new=0) == (False, 7)
     with pytest.raises(InvalidArgument, match="typo"):
         Tasks("shop").task(old).message(7, typo=0)  # type: ignore[call-arg]

@@ -316,7 +316,9 @@ mod tests {
                 let user = mail(&with_value(call)).ok().map(|mail| mail.user);
                 assert_eq!(user, is_ignored.then_some(7), "{call} {value}");
             }
-            for call in [r#"{"args":[{"Send":{"text":"a","new":%}}]}"#, r#"{"args":[{"Wrap":{"text":"a","new":%}}]}"#] {
+            for call in
+                [r#"{"args":[{"Send":{"text":"a","new":%}}]}"#, r#"{"args":[{"Wrap":{"text":"a","new":%}}]}"#]
+            {
                 assert_eq!(decode::<Step>(with_value(call).as_bytes()).is_ok(), is_ignored, "{call} {value}");
             }
             for call in [r#"{"args":[%]}"#, r#"{"kwargs":{"new":%}}"#] {

@@ -122,7 +122,8 @@ impl Next {
             let log = |outcome, error: Option<&str>, stack: Option<&str>| {
                 // The handler's own settlement takes precedence.
                 let outcome = handle.settled().map_or(outcome, |own| Outcome::of(&handle, own));
-                Record { handle: &handle, id: &id, duration: started.elapsed(), outcome, error, stack }.write();
+                Record { handle: &handle, id: &id, duration: started.elapsed(), outcome, error, stack }
+                    .write();
             };
             let mut failure = None;
             let disposition = match result {

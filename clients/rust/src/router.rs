@@ -115,7 +115,13 @@ impl Router {
     /// # Panics
     /// If `kind` has a schedule already, or was not added with [`handle`](Self::handle) before.
     #[track_caller]
-    pub fn cron<A: Serialize>(mut self, kind: Kind<A>, expression: &str, time_zone: &str, argument: &A) -> Self {
+    pub fn cron<A: Serialize>(
+        mut self,
+        kind: Kind<A>,
+        expression: &str,
+        time_zone: &str,
+        argument: &A,
+    ) -> Self {
         let Some(runner) = self.runners.get(kind.name()) else {
             panic!("the kind {:?} has a schedule but no handler; call `handle` before `cron`", kind.name());
         };
@@ -222,7 +228,11 @@ fn check_declarations(kinds: &[Arc<Runner>]) -> Result<(), Error> {
 }
 
 /// Prepares the queues and the schedules, and waits for the server for as long as that takes.
-async fn check_at_start(client: Client, kinds: Vec<Arc<Runner>>, schedules: CronSchedules) -> Result<(), Error> {
+async fn check_at_start(
+    client: Client,
+    kinds: Vec<Arc<Runner>>,
+    schedules: CronSchedules,
+) -> Result<(), Error> {
     check_declarations(&kinds)?;
     let mut backoff = Backoff::default();
     let mut is_waiting = false;

@@ -86,7 +86,13 @@ impl JobKey {
 
 impl Runner {
     pub(crate) fn new(options: Options) -> Self {
-        Self { options, hook: OnceLock::new(), limits: OnceLock::new(), waiting: WaitingJobs::default(), timed_out: Mutex::default() }
+        Self {
+            options,
+            hook: OnceLock::new(),
+            limits: OnceLock::new(),
+            waiting: WaitingJobs::default(),
+            timed_out: Mutex::default(),
+        }
     }
 
     pub(crate) fn options(&self) -> Options {
@@ -172,7 +178,9 @@ impl Runner {
 
     fn has_crashed_for_good(&self, job: &AckHandle) -> bool {
         // An outage can make a lease expire, which a worker cannot tell from a crash.
-        if self.options.attempts.is_some_and(|attempts| job.attempt > attempts) && self.guard_for(job).is_none() {
+        if self.options.attempts.is_some_and(|attempts| job.attempt > attempts)
+            && self.guard_for(job).is_none()
+        {
             // After a nack, a release that allows more attempts has asked for this one.
             return job.previous_attempt != AttemptEnd::Nacked;
         }

@@ -65,7 +65,8 @@ impl Client {
         spec: ScheduleSpec,
         mask: Vec<String>,
     ) -> Result<Schedule, Error> {
-        let request = proto::UpdateScheduleRequest { allow_missing: true, ..update_request(name, spec, mask) };
+        let request =
+            proto::UpdateScheduleRequest { allow_missing: true, ..update_request(name, spec, mask) };
         self.send_update_schedule(request).await
     }
 
@@ -210,7 +211,11 @@ fn with_fixed_id(name: &str, mut spec: ScheduleSpec) -> ScheduleSpec {
 }
 
 fn create_request(name: &str, spec: ScheduleSpec) -> proto::CreateScheduleRequest {
-    proto::CreateScheduleRequest { name: name.to_owned(), spec: Some(with_fixed_id(name, spec)), validate_only: false }
+    proto::CreateScheduleRequest {
+        name: name.to_owned(),
+        spec: Some(with_fixed_id(name, spec)),
+        validate_only: false,
+    }
 }
 
 fn update_request(name: &str, spec: ScheduleSpec, mask: Vec<String>) -> proto::UpdateScheduleRequest {

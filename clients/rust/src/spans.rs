@@ -30,7 +30,8 @@ const ATTRIBUTES_MAX: usize = 64;
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 const TRACER_NAME: &str = "bbq_client";
 /// The upper bounds of the histogram's buckets, in seconds.
-const BUCKETS: [f64; 15] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0];
+const BUCKETS: [f64; 15] =
+    [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0];
 
 /// Whether a global tracer provider has been seen. The API has no way to ask.
 static HAS_PROVIDER: AtomicBool = AtomicBool::new(false);

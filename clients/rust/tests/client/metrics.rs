@@ -45,7 +45,9 @@ async fn an_attempt_is_measured_by_its_kind_and_outcome() {
     let handler = Router::new().handle(kind, async |_, ()| Ok::<_, Permanent>(())).into_handler();
     let worker = tokio::spawn(client.work("q", handler).until(pending()).into_future());
     let stream = fake.stream().await;
-    stream.send(vec![proto::Delivery { message: Some(kind.message(&()).unwrap().into()), ..delivery(1) }]).await;
+    stream
+        .send(vec![proto::Delivery { message: Some(kind.message(&()).unwrap().into()), ..delivery(1) }])
+        .await;
     let expected = [
         "messaging.system=bbq",
         "messaging.operation.name=process",

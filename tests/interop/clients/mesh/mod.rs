@@ -107,7 +107,7 @@ async fn every_client_runs_tasks_under_the_documented_policy() {
         let calls = site.proxy.calls(LIST_SCHEDULES);
         assert!(calls <= 1, "{}: {calls} calls of {LIST_SCHEDULES}", language.name);
 
-        // Only these list schedules, for a warning.
+        // A worker lists schedules only for a warning, so no job may wait for that.
         if matches!(language.name, "python" | "typescript") {
             site.proxy.restart(Behaviour::Unavailable(LIST_SCHEDULES)).await;
             site.runs_its_task().await;

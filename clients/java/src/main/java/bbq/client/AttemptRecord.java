@@ -6,7 +6,8 @@ import java.util.regex.Pattern;
 import tools.jackson.core.io.JsonStringEncoder;
 
 /**
- * The record of an attempt: a log line in logfmt, and a sample of a histogram. Its keys and outcomes are the same in all clients.
+ * The record of an attempt: a log line in logfmt, and a sample of a histogram. Its keys and
+ * outcomes are the same in all clients.
  *
  * @param failure what the handler has thrown, or null
  * @param nack the nack for {@code failure}, or null

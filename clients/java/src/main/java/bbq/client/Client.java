@@ -568,12 +568,12 @@ public final class Client implements AutoCloseable {
   /**
    * Like {@link #work(QueueHandlers, WorkOptions)}, for every queue that the router's {@link Kind}s
    * declare. The worker first waits for the server, creates the missing queues with default
-   * settings, ensures the {@link Router#cron schedules}, and warns of a queue that allows fewer attempts or less time than a kind. The queue's
-   * limit then applies. The other {@code work} methods do that too,
-   * for a router that serves the queue of one of its kinds.
+   * settings, ensures the {@link Router#cron schedules}, and warns of a queue that allows fewer
+   * attempts or less time than a kind. The queue's limit then applies. The other {@code work}
+   * methods do that too, for a router that serves the queue of one of its kinds.
    *
-   * @throws CallException with {@code FAILED_PRECONDITION} if a kind's queue is at-most-once;
-   *     with {@code PERMISSION_DENIED} if the token may not create a missing queue
+   * @throws CallException with {@code FAILED_PRECONDITION} if a kind's queue is at-most-once; with
+   *     {@code PERMISSION_DENIED} if the token may not create a missing queue
    * @throws IllegalArgumentException if the router has no {@code Kind}
    */
   public void work(Router router, WorkOptions options) {

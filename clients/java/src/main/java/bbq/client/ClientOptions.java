@@ -36,8 +36,8 @@ public final class ClientOptions {
   }
 
   /**
-   * Returns a copy that uses the tracer and meter providers and the propagators of {@code instance}. {@code
-   * OpenTelemetry.noop()} turns tracing off.
+   * Returns a copy that uses the tracer and meter providers and the propagators of {@code
+   * instance}. {@code OpenTelemetry.noop()} turns tracing off.
    */
   public ClientOptions openTelemetry(OpenTelemetry instance) {
     return new ClientOptions(

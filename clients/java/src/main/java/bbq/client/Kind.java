@@ -192,9 +192,9 @@ public final class Kind<T> {
   }
 
   /**
-   * Publishes a job, and waits for the confirmation, which has the job's id. A missing queue is created with default
-   * settings, which needs the permission {@code manage}. Throws like {@link #message} and {@link
-   * Client#publish(String, Message)}.
+   * Publishes a job, and waits for the confirmation, which has the job's id. A missing queue is
+   * created with default settings, which needs the permission {@code manage}. Throws like {@link
+   * #message} and {@link Client#publish(String, Message)}.
    *
    * <p>It gives up after {@link Client#ENQUEUE_DEADLINE}, or the time of {@link
    * Client#withDeadline}. The job may then still have been stored.

@@ -18,7 +18,8 @@ import tools.jackson.databind.node.StringNode;
  * docs/reference/tasks.md.
  *
  * <p>Invariants: a worker takes the whole call or none of it, except for unknown zeros. A body that
- * the same version of the kind cannot read fails the enqueue. Values wait as text, which keeps every digit of a number.
+ * the same version of the kind cannot read fails the enqueue. Values wait as text, which keeps
+ * every digit of a number.
  */
 final class KindCodec<T> {
   private static final ByteString NO_ARGUMENTS = ByteString.copyFromUtf8("{\"args\":[]}");

@@ -104,8 +104,7 @@ public final class Message {
    * order.
    */
   public Message orderingKey(String key) {
-    return with(
-        wire.toBuilder().setOrderingKey(Utf8.check("the ordering key", key)).build());
+    return with(wire.toBuilder().setOrderingKey(Utf8.check("the ordering key", key)).build());
   }
 
   /**
@@ -113,8 +112,7 @@ public final class Message {
    * keys take turns. Other queues reject it with {@code FAIRNESS_KEY_NOT_SUPPORTED}.
    */
   public Message fairnessKey(String key) {
-    return with(
-        wire.toBuilder().setFairnessKey(Utf8.check("the fairness key", key)).build());
+    return with(wire.toBuilder().setFairnessKey(Utf8.check("the fairness key", key)).build());
   }
 
   /** Sets the priority, from 0 (the default) to 9. Higher priorities are delivered first. */

@@ -117,8 +117,8 @@ public final class Router implements Handler {
    * ScheduleSpec#of cron expression}.
    *
    * <p>A worker creates or updates the schedule {@code QUEUE.cron.KIND} once it has reached the
-   * server, which needs the permission {@code manage}. A paused schedule stays paused. Every run has
-   * the id {@code cron:KIND}, so runs never overlap.
+   * server, which needs the permission {@code manage}. A paused schedule stays paused. Every run
+   * has the id {@code cron:KIND}, so runs never overlap.
    *
    * @param timeZone an IANA name, such as {@code Europe/Berlin} or {@code UTC}
    * @throws IllegalArgumentException if the kind has no handler yet, no queue, or a schedule

@@ -49,7 +49,8 @@ public final class ScheduleSpec {
 
   /** Publishes nothing for missed times. By default, one message stands for all of them. */
   public ScheduleSpec skipMissed() {
-    return new ScheduleSpec(wire.toBuilder().setMissed(MissedPolicy.MISSED_POLICY_SKIP), hasRandomId);
+    return new ScheduleSpec(
+        wire.toBuilder().setMissed(MissedPolicy.MISSED_POLICY_SKIP), hasRandomId);
   }
 
   /** How late a time must be to count as missed: 1 s to 30 days, 10 s by default. */

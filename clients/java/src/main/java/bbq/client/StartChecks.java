@@ -66,7 +66,8 @@ final class StartChecks {
       connection.log().warn("the server is back");
     }
     // Beside the worker, because no job may wait for a mere warning.
-    routersByQueue.forEach((queue, router) -> Threads.run(schedules(queue, router)::reportUndeclared));
+    routersByQueue.forEach(
+        (queue, router) -> Threads.run(schedules(queue, router)::reportUndeclared));
   }
 
   private void check(String queue, Router router) {

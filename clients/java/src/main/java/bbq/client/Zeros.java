@@ -31,7 +31,8 @@ final class Zeros extends DeserializationProblemHandler {
   static boolean skipIfZero(JsonParser parser) {
     return switch (parser.currentToken()) {
       case VALUE_NULL, VALUE_FALSE -> true;
-      case VALUE_NUMBER_INT, VALUE_NUMBER_FLOAT -> ZERO_NUMBER.matcher(parser.getString()).matches();
+      case VALUE_NUMBER_INT, VALUE_NUMBER_FLOAT ->
+          ZERO_NUMBER.matcher(parser.getString()).matches();
       case VALUE_STRING -> parser.getString().isEmpty() || parser.getString().equals(ZERO_TIME);
       case START_ARRAY -> parser.nextToken() == JsonToken.END_ARRAY;
       case START_OBJECT -> skipFieldsIfZero(parser);

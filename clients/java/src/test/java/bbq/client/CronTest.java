@@ -27,7 +27,8 @@ class CronTest {
   @Test
   void aKindsScheduleHasTheNameOfATasks() {
     assertEquals("team/shop.cron.report", CronSchedules.name("team/shop", "report"));
-    assertEquals("team/shop.cron.mail-send-416ad455470b", CronSchedules.name("team/shop", "mail:send"));
+    assertEquals(
+        "team/shop.cron.mail-send-416ad455470b", CronSchedules.name("team/shop", "mail:send"));
     assertEquals(128, CronSchedules.name("shop", "x".repeat(128)).length());
   }
 

@@ -29,7 +29,8 @@ class ReadmeTest {
         String line =
             Fixtures.inBackground(() -> program.inputReader().lines().findFirst()).get().orElse("");
         assertEquals("welcome, user 7", line);
-        assertEquals("0 9 * * *", server.client().getSchedule("shop.cron.welcome").getSpec().getCron());
+        assertEquals(
+            "0 9 * * *", server.client().getSchedule("shop.cron.welcome").getSpec().getCron());
       } finally {
         program.destroyForcibly().waitFor();
       }
