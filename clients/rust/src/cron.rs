@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
+use ring::digest::{SHA256, digest};
 
 use crate::kind::Options;
 use crate::message::truncate;
@@ -114,9 +114,7 @@ fn schedule_name(queue: &str, kind: &str) -> String {
     if valid == wanted && valid.len() <= NAME_BYTES_MAX {
         return format!("{namespace}{wanted}");
     }
-    // The hash of a TLS suite saves the application a dependency.
-    let sha256 = TLS13_AES_128_GCM_SHA256.tls13().expect("a suite of TLS 1.3").common.hash_provider;
-    let digest = sha256.hash(wanted.as_bytes());
+    let digest = digest(&SHA256, wanted.as_bytes());
     let hash: String = digest.as_ref().iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")).collect();
     format!("{namespace}{}-{hash}", truncate(&valid, NAME_BYTES_MAX - hash.len() - 1))
 }
