@@ -139,7 +139,10 @@ fn remedy(error: &ureq::Error) -> &'static str {
         ureq::Error::StatusCode(401 | 403) => {
             "if the issuer wants a token for its keys, set jwt.keys_token_file"
         }
-        ureq::Error::Io(cause) if cause.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) => {
+        ureq::Error::Io(cause)
+            if let Some(inner) = cause.get_ref()
+                && inner.is::<rustls::Error>() =>
+        {
             "jwt.ca must name the CA that has signed the issuer's certificate"
         }
         _ => "check jwt.issuer and jwt.keys, and any https_proxy and no_proxy",
