@@ -8,7 +8,7 @@ from bbq_client import proto
 from connectrpc.client import ConnectClientSync
 from connectrpc.compat import google_protobuf_binary_codec
 from connectrpc.compression.gzip import GzipCompression
-from connectrpc.method import IdempotencyLevel, MethodInfo
+from connectrpc.method import IdempotencyLevel, MethodInfo, StreamType
 from connectrpc.protocol import ProtocolType
 from pyqwest import HTTPVersion, SyncClient, SyncHTTPTransport
 
@@ -26,9 +26,17 @@ client = ConnectClientSync(
 )
 
 
-def call(name, execute=client.execute_unary, **fields):
+def call(name, stream_type=StreamType.UNARY, **fields):
+    execute = client.execute_unary if stream_type is StreamType.UNARY else client.execute_server_stream
     request, response = getattr(proto, f"{name}Request"), getattr(proto, f"{name}Response")
-    method = MethodInfo(name, "bbq.v1.QueueService", request, response, IdempotencyLevel.UNKNOWN)
+    method = MethodInfo(
+        name=name,
+        service_name="bbq.v1.QueueService",
+        input=request,
+        output=response,
+        idempotency_level=IdempotencyLevel.UNKNOWN,
+        stream_type=stream_type,
+    )
     headers = {"authorization": f"Bearer {os.environ['TOKEN']}"}
     return execute(request=request(queue=os.environ["QUEUE"], **fields), method=method, headers=headers)
 
@@ -42,5 +50,5 @@ def handle(response, **fields):
 call("Publish", messages=[{"body": b"received"}])
 handle(call("Receive", wait={"seconds": 20}))
 call("Publish", messages=[{"body": b"streamed"}])
-for response in call("Subscribe", client.execute_server_stream):
+for response in call("Subscribe", StreamType.SERVER_STREAM):
     handle(response, leave=True)
