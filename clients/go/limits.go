@@ -23,7 +23,7 @@ const (
 	repeatedJobsMax = 10_000
 )
 
-// queueLimits is what a worker has learned from a kind's queue at its start.
+// queueLimits has the limits of a kind's queue, as the worker has read them at its start.
 type queueLimits struct {
 	// timeout takes the place of the kind's.
 	timeout time.Duration

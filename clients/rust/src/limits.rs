@@ -19,7 +19,7 @@ const TIMEOUT_MARGIN_MAX: Duration = Duration::from_secs(5);
 /// Bounds the memory of an [`OutageGuard`]. A forgotten job only gets a further attempt.
 const REPEATED_JOBS_MAX: usize = 10_000;
 
-/// What a worker has learned from a kind's queue at its start.
+/// The limits of a kind's queue, as the worker has read them at its start.
 pub(crate) struct QueueLimits {
     /// Takes the place of the kind's timeout.
     pub(crate) timeout: Option<Duration>,

@@ -109,7 +109,7 @@ impl Runner {
 
     /// `None` for a job of another queue than the kind's.
     fn limits_for(&self, job: &AckHandle) -> Option<&QueueLimits> {
-        self.limits.get().filter(|_| job.source.queue() == self.options.queue)
+        if job.source.queue() == self.options.queue { self.limits.get() } else { None }
     }
 
     fn guard_for(&self, job: &AckHandle) -> Option<&OutageGuard> {
@@ -165,7 +165,8 @@ impl Runner {
             return Err(JobCrashed { attempt: job.attempt().saturating_sub(1) }.into());
         }
         let start = |job| handler(job, argument).map(|result| result.map_err(Into::into));
-        let (handle, started_at) = (Arc::clone(job.handle()), Instant::now());
+        let handle = Arc::clone(job.handle());
+        let started_at = Instant::now();
         match self.limits_for(&handle).map_or(self.options.timeout, |limits| limits.timeout) {
             Some(limit) => self.run_within(limit, job, start).await?,
             None => start(job).await?,

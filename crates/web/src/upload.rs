@@ -70,7 +70,7 @@ pub(super) enum Framing {
 pub(super) struct ConnectRequest {
     pub(super) codec: Codec,
     pub(super) framing: Framing,
-    /// Whether its message may be compressed.
+    /// Whether the request's message may be compressed.
     pub(super) is_gzip: bool,
     pub(super) descriptor: MessageDescriptor,
     /// Its `content-length`.

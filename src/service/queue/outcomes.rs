@@ -80,7 +80,10 @@ impl Services {
         let mut response = proto::ListOutcomesResponse::default();
         let mut next = Some(parse_page_token(&request.page_token)?.min(until));
         for _ in 0..STEPS_MAX {
-            let Some(from) = next.filter(|_| response.outcomes.len() < page_size) else { break };
+            let Some(from) = next else { break };
+            if response.outcomes.len() == page_size {
+                break;
+            }
             let count = if filter == Filter::default() {
                 page_size - response.outcomes.len()
             } else {

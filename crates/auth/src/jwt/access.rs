@@ -82,10 +82,10 @@ fn expire_unless_from(identity: &mut Option<Arc<Identity>>, token: Option<&Ident
 /// Strangers can choose a part of a subject, such as a branch's name, and an operator may paste the command.
 fn no_token(subject: &str, advice: &str) -> Rejection {
     let is_exact = !subject.ends_with('*') && subject.parse::<SubjectPattern>().is_ok();
-    Rejection::BadJwt(match shlex::try_quote(&format!("jwt:{subject}")).ok().filter(|_| is_exact) {
-        Some(argument) => format!(
+    Rejection::BadJwt(match shlex::try_quote(&format!("jwt:{subject}")) {
+        Ok(argument) if is_exact => format!(
             "no token is for its subject; run `bbq token create NAME --for {argument} --grant GRANT`, or {advice}"
         ),
-        None => format!("no token is for its subject {subject:?}, and none can name it exactly; {advice}"),
+        _ => format!("no token is for its subject {subject:?}, and none can name it exactly; {advice}"),
     })
 }

@@ -36,7 +36,10 @@ impl<'a> SignedJwt<'a> {
         let (message, signature) = jwt.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
         let Header { alg, kid, crit } = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
-        let algorithm = parse_algorithm(&alg).filter(|_| crit.is_none())?;
+        if crit.is_some() {
+            return None;
+        }
+        let algorithm = parse_algorithm(&alg)?;
         Some(Self { algorithm, key_id: kid, message, claims, signature: BASE64.decode(signature).ok()? })
     }
 

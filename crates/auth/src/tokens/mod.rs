@@ -137,7 +137,7 @@ impl TokenTable {
         Some(self.find_holder(SubjectPattern::matching(subject).map(Holder::Subject), now)?.record_use(now))
     }
 
-    /// What [`Self::authenticate_subject`] would return. This does not count as a use.
+    /// Like [`Self::authenticate_subject`], but does not record a use of the token.
     pub(crate) fn find_subject(&self, subject: &str, now: SystemTime) -> Option<Arc<Identity>> {
         Some(self.find_holder(SubjectPattern::matching(subject).map(Holder::Subject), now)?.identity())
     }
