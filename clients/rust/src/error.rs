@@ -393,7 +393,7 @@ impl Error {
         Self::PermissionDenied(CallError { origin: Origin::ProxyDenial, ..CallError::local(message) })
     }
 
-    pub(crate) fn unusable_pem(field_name: &str, cause: &dyn std::error::Error) -> Self {
+    pub(crate) fn unusable_pem(field_name: &str, cause: &dyn std::fmt::Display) -> Self {
         Self::Profile(format!("cannot use the profile's `{field_name}`: {cause}"))
     }
 

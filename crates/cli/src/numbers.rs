@@ -6,7 +6,7 @@
 //! Invariant: a number selects the message that had it in the queue that the command names, or the command fails.
 
 use anyhow::{Result, bail, ensure};
-use bbq_client::{Client, MessageSelector};
+use bbq_client::{Client, MessageSelector, Page, proto};
 
 use crate::inspect::collect_pages;
 
@@ -15,6 +15,29 @@ use crate::inspect::collect_pages;
 struct DeadLetter {
     in_source: u64,
     in_dead_letter_queue: u64,
+    /// Whether the letter died in a deleted queue of the same name, whose numbers the present queue uses again.
+    is_of_earlier_queue: bool,
+}
+
+impl DeadLetter {
+    fn new(peeked: proto::PeekedMessage, queue: &proto::Queue) -> Option<Self> {
+        let instant = |time: Option<prost_types::Timestamp>| time.map(|it| (it.seconds, it.nanos));
+        // A message that was moved into the queue keeps its older time of publishing.
+        let failed_at = instant(peeked.last_failure.and_then(|failure| failure.failed_at));
+        Some(Self {
+            in_source: peeked.dead_letter?.source_sequence,
+            in_dead_letter_queue: peeked.sequence,
+            is_of_earlier_queue: failed_at.max(instant(peeked.published_at)) < instant(queue.created_at),
+        })
+    }
+
+    fn describe(&self, queue: &str) -> String {
+        let earlier = if self.is_of_earlier_queue { "an earlier queue " } else { "" };
+        format!(
+            "message {} of {earlier}{queue} is number {} there",
+            self.in_source, self.in_dead_letter_queue
+        )
+    }
 }
 
 /// Refuses sequence numbers among failed messages, which come from two queues that each number their own.
@@ -38,31 +61,26 @@ pub(super) async fn resolve(
     if selector.sequences.is_empty() || selector.source_queue != queue {
         return Ok(selector);
     }
+    let source = client.get_queue(queue).await?;
     let own = MessageSelector { source_queue: queue.to_owned(), ..MessageSelector::default() };
     let numbers = &selector.sequences;
     let logged =
-        find(client, queue, MessageSelector { source_sequences: numbers.clone(), ..own.clone() }).await?;
-    let listed = find(client, queue, MessageSelector { sequences: numbers.clone(), ..own }).await?;
+        find(client, &source, MessageSelector { source_sequences: numbers.clone(), ..own.clone() }).await?;
+    let listed = find(client, &source, MessageSelector { sequences: numbers.clone(), ..own }).await?;
     let mut sequences = Vec::new();
     for &number in numbers {
-        let meant: Vec<_> = logged.iter().filter(|letter| letter.in_source == number).collect();
+        let meant = logged.iter().filter(|letter| letter.in_source == number);
         let rival =
             listed.iter().find(|letter| letter.in_dead_letter_queue == number && letter.in_source != number);
-        match (&meant[..], rival) {
-            ([], None) => sequences.push(number),
-            ([letter], None) => sequences.push(letter.in_dead_letter_queue),
+        let readings: Vec<_> = meant.chain(rival).collect();
+        match readings[..] {
+            [] => sequences.push(number),
+            [letter] if letter.in_source == number && !letter.is_of_earlier_queue => {
+                sequences.push(letter.in_dead_letter_queue);
+            }
             _ => {
-                let dead_letter_queue = dead_letter_queue(client, queue).await?;
-                let readings: Vec<_> = meant
-                    .into_iter()
-                    .chain(rival)
-                    .map(|it| {
-                        format!(
-                            "message {} of {queue} is number {} there",
-                            it.in_source, it.in_dead_letter_queue
-                        )
-                    })
-                    .collect();
+                let dead_letter_queue = dead_letter_queue(&source);
+                let readings: Vec<_> = readings.iter().map(|letter| letter.describe(queue)).collect();
                 bail!(
                     "nothing was done, because {number} can be a number in {queue} or in {dead_letter_queue}: {}; \
                      name {dead_letter_queue} as the queue, with its own number",
@@ -74,22 +92,17 @@ pub(super) async fn resolve(
     Ok(MessageSelector { sequences, ..selector })
 }
 
-async fn find(client: &Client, queue: &str, selector: MessageSelector) -> Result<Vec<DeadLetter>> {
+async fn find(client: &Client, queue: &proto::Queue, selector: MessageSelector) -> Result<Vec<DeadLetter>> {
     let fetch_page = async |page| {
-        let page = client.peek_matching(queue, selector.clone(), page).await?;
-        let letters = page.items.into_iter().filter_map(|peeked| {
-            Some(DeadLetter {
-                in_source: peeked.dead_letter?.source_sequence,
-                in_dead_letter_queue: peeked.sequence,
-            })
-        });
-        Ok(bbq_client::Page { items: letters.collect(), next_page_token: page.next_page_token })
+        let page = client.peek_matching(&queue.name, selector.clone(), page).await?;
+        let letters = page.items.into_iter().filter_map(|peeked| DeadLetter::new(peeked, queue));
+        Ok(Page { items: letters.collect(), next_page_token: page.next_page_token })
     };
     Ok(collect_pages(u32::MAX, String::new(), fetch_page).await?.items)
 }
 
-async fn dead_letter_queue(client: &Client, queue: &str) -> Result<String> {
-    let named = client.get_queue(queue).await?.settings.unwrap_or_default().dead_letter_queue;
-    let default = || queue.parse::<bbq_types::QueueName>().ok()?.default_dead_letter_queue();
-    Ok(if named.is_empty() { default().map_or_default(|name| name.to_string()) } else { named })
+fn dead_letter_queue(queue: &proto::Queue) -> String {
+    let named = queue.settings.as_ref().map_or_default(|settings| settings.dead_letter_queue.clone());
+    let default = || queue.name.parse::<bbq_types::QueueName>().ok()?.default_dead_letter_queue();
+    if named.is_empty() { default().map_or_default(|name| name.to_string()) } else { named }
 }

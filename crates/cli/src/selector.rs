@@ -23,8 +23,8 @@ use crate::record::count_with_verb;
 #[derive(Debug, Args)]
 #[group(id = "selector", multiple = true)]
 pub(super) struct SelectorArgs {
-    /// Only the messages that have these sequence numbers in the queue, or had them before they became dead
-    /// letters
+    /// Only the messages with these sequence numbers in the queue or, if it is also the --source, the dead letters
+    /// that had them there
     #[arg(value_name = "MESSAGE", value_parser = integer::<u64>(1..=u64::MAX))]
     messages: Vec<u64>,
     /// Only messages in this state. A dead letter that has moved is `dead` only with --failed or --source on the
@@ -289,7 +289,13 @@ impl Totals {
         }
         if let Some(first) = self.missing.first() {
             let sequences = self.missing.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
-            bail!("{queue} has no message {sequences} that matches; `bbq explain {queue} {first}` says more");
+            // The dead-letter queue's message of that number can be another queue's job.
+            let hint = if queue == named {
+                format!("; `bbq explain {queue} {first}` says more")
+            } else {
+                String::new()
+            };
+            bail!("{queue} has no message {sequences} that matches{hint}");
         }
         Ok(())
     }

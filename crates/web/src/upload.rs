@@ -33,6 +33,7 @@ use super::schema::json_to_grpc_message;
 /// larger request there would delay other tasks, including Raft heartbeats.
 const INLINE_CONVERSION_BYTES_MAX: usize = 16 << 10;
 
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 /// The flags of an envelope whose message is compressed.
 const COMPRESSED_FLAG: u8 = 1;
 
@@ -206,6 +207,10 @@ impl BodyReader {
         let converted = match codec {
             Codec::Proto => envelope(0, &message),
             Codec::Json => {
+                // `curl -d @FILE` sends the mark that some editors write (RFC 8259, section 8.1).
+                if message.starts_with(BYTE_ORDER_MARK) {
+                    message = message.slice(BYTE_ORDER_MARK.len()..);
+                }
                 bounds::check(descriptor, &message, self.request.bounds)?;
                 json_to_grpc_message(descriptor, message)?
             }

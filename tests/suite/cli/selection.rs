@@ -64,6 +64,15 @@ async fn the_number_in_a_workers_log_never_selects_another_job() {
     run(&server, "message delete q --source q 2").await.ok();
     server.until_counts("q.dead", 0, 0).await;
     assert_eq!(run(&server, "redrive q 2").await.code, Some(1));
+
+    // Message 5 dies, and a new queue of the same name counts from 1 again.
+    fail(&server, "down", &["--dead-letter"]).await;
+    server.until_counts("q.dead", 1, 0).await;
+    for command in ["queue delete q --yes", "queue create q", "publish q a b c d e"] {
+        run(&server, command).await.ok();
+    }
+    let error = run(&server, "redrive q 5").await.error_line();
+    assert!(error.contains("message 5 of an earlier queue q"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

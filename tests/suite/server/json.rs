@@ -399,6 +399,15 @@ async fn a_request_may_be_compressed_and_its_inflated_size_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_request_may_start_with_a_byte_order_mark() {
+    let server = server_with_queue(&[]).await;
+    let connection = Connection::H2(channel(&server).await);
+    let body = format!("\u{feff}{}", publish("aGk="));
+    assert_eq!(connection.send(as_admin(&server, "Publish"), body.into_bytes()).await.status(), 200);
+    server.until_counts("q", 1, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_caller_without_a_token_cannot_have_much_inflated() {
     let server = Server::start().await;
     let connection = Connection::H2(channel(&server).await);

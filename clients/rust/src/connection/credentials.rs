@@ -77,7 +77,9 @@ fn read_certificates(field_name: &str, text: &str) -> Result<Vec<CertificateDer<
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| Error::unusable_pem(field_name, &error))?;
     if certificates.is_empty() {
-        return Err(Error::Profile(format!("the profile's `{field_name}` contains no certificate")));
+        return Err(Error::Profile(format!(
+            "the profile's `{field_name}` contains no certificate; `openssl x509 -in OLD -out NEW` converts a TRUSTED CERTIFICATE"
+        )));
     }
     Ok(certificates)
 }
@@ -128,9 +130,13 @@ fn build_tls_config(
         Some((chain, key)) => {
             let chain = read_certificates("client_certificate", &chain)?;
             let key = client_key::parse(&key)?;
-            builder
-                .with_client_auth_cert(chain, key)
-                .map_err(|error| Error::unusable_pem("client_certificate", &error))?
+            builder.with_client_auth_cert(chain, key).map_err(|error| match error {
+                rustls::Error::InvalidCertificate(_) => {
+                    let problem = format!("{error}; issue it as version 3, with a subjectAltName");
+                    Error::unusable_pem("client_certificate", &problem)
+                }
+                _ => Error::unusable_pem("client_certificate", &error),
+            })?
         }
     })
 }
