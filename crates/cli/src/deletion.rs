@@ -10,12 +10,11 @@ use bbq_client::{Client, Error, MessageSelector, Page, PageRequest, proto};
 use clap::Args;
 
 use crate::output::escape;
+use crate::pages::PAGE_MAX;
 use crate::record::count_with_noun;
 
 /// The count at which a scan stops.
 pub(super) const COUNT_MAX: u64 = 100_000;
-/// The server's limit on the items of a page.
-const PAGE_MAX: u32 = 1000;
 
 #[derive(Debug, Args)]
 pub struct Consent {

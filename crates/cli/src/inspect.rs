@@ -3,7 +3,7 @@
 //! All are read-only, and follow page tokens until they have the requested number of rows.
 
 use anyhow::Result;
-use bbq_client::{Client, Error, Message, Page, PageRequest, proto};
+use bbq_client::{Client, Message, Page, proto};
 use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
@@ -15,11 +15,10 @@ use crate::layout::ellipsize;
 use crate::numbers;
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, escape, escape_lines, print_stderr};
+use crate::pages::collect_pages;
 use crate::record::{self, format_timestamp, json_object, message_label, text_json};
 use crate::selector::{SelectorArgs, hint_at_near_matches, warn_of_earlier_dead_letters};
 
-/// The server's largest page size.
-const PAGE_MAX: u32 = 1000;
 /// The width of the body column.
 const PREVIEW_CHARACTERS: usize = 60;
 
@@ -152,25 +151,6 @@ impl Workers {
             Output::new(global).print_table(WORKER_COLUMNS, &rows, "no workers are connected")
         })
         .await
-    }
-}
-
-/// Fetches pages until it has `count` items. Returns them with the token of the next page, if any.
-pub(super) async fn collect_pages<T>(
-    count: u32,
-    mut token: String,
-    fetch_page: impl AsyncFn(PageRequest) -> Result<Page<T>, Error>,
-) -> Result<Page<T>, Error> {
-    let mut items = Vec::new();
-    loop {
-        let remaining = count.saturating_sub(u32::try_from(items.len()).unwrap_or(u32::MAX));
-        let page = fetch_page(PageRequest { size: remaining.min(PAGE_MAX), token }).await?;
-        items.extend(page.items);
-        token = page.next_page_token;
-        let is_enough = u32::try_from(items.len()).map_or(true, |collected| collected >= count);
-        if token.is_empty() || is_enough {
-            return Ok(Page { items, next_page_token: token });
-        }
     }
 }
 
@@ -373,19 +353,5 @@ mod tests {
             },
         });
         assert_eq!(json, expected);
-    }
-
-    #[tokio::test]
-    async fn pages_are_joined_up_to_the_count() {
-        let pages = async |page: PageRequest| {
-            let first = page.token.parse::<u32>().unwrap_or(0);
-            let items = (first..first + page.size.min(3)).collect::<Vec<_>>();
-            let next = first + page.size.min(3);
-            Ok(Page { next_page_token: if next < 20 { next.to_string() } else { String::new() }, items })
-        };
-        let seven = collect_pages(7, String::new(), pages).await.unwrap();
-        assert_eq!((seven.items, seven.next_page_token.as_str()), ((0..7).collect(), "7"));
-        let rest = collect_pages(u32::MAX, seven.next_page_token, pages).await.unwrap();
-        assert_eq!((rest.items, rest.next_page_token.as_str()), ((7..22).collect(), ""));
     }
 }

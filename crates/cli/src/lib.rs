@@ -25,6 +25,7 @@ mod message;
 mod numbers;
 mod outcomes;
 pub mod output;
+mod pages;
 mod poller;
 mod printer;
 mod process_group;

@@ -8,7 +8,7 @@
 use anyhow::{Result, bail, ensure};
 use bbq_client::{Client, MessageSelector, Page, proto};
 
-use crate::inspect::collect_pages;
+use crate::pages::collect_pages;
 
 /// The two numbers of a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,10 +12,11 @@ use clap::{Args, ValueEnum};
 use crate::argument::{choice, integer};
 use crate::connection::with_client;
 use crate::global_args::GlobalArgs;
-use crate::inspect::{collect_pages, summary};
+use crate::inspect::summary;
 use crate::job::{state_text, status_json};
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, print_stderr};
+use crate::pages::collect_pages;
 use crate::record::format_timestamp;
 
 const COLUMNS: [Column; 7] = [
