@@ -9,6 +9,7 @@ use anyhow::{Result, bail, ensure};
 use bbq_client::{Client, MessageSelector, Page, proto};
 
 use crate::pages::collect_pages;
+use crate::selector::{default_dead_letter_queue, named_dead_letter_queue};
 
 /// The two numbers of a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +80,9 @@ pub(super) async fn resolve(
                 sequences.push(letter.in_dead_letter_queue);
             }
             _ => {
-                let dead_letter_queue = dead_letter_queue(&source);
+                let dead_letter_queue = named_dead_letter_queue(&source)
+                    .or_else(|| default_dead_letter_queue(&source))
+                    .unwrap_or_default();
                 let readings: Vec<_> = readings.iter().map(|letter| letter.describe(queue)).collect();
                 bail!(
                     "nothing was done, because {number} can be a number in {queue} or in {dead_letter_queue}: {}; \
@@ -99,10 +102,4 @@ async fn find(client: &Client, queue: &proto::Queue, selector: MessageSelector) 
         Ok(Page { items: letters.collect(), next_page_token: page.next_page_token })
     };
     Ok(collect_pages(u32::MAX, String::new(), fetch_page).await?.items)
-}
-
-fn dead_letter_queue(queue: &proto::Queue) -> String {
-    let named = queue.settings.as_ref().map_or_default(|settings| settings.dead_letter_queue.clone());
-    let default = || queue.name.parse::<bbq_types::QueueName>().ok()?.default_dead_letter_queue();
-    if named.is_empty() { default().map_or_default(|name| name.to_string()) } else { named }
 }

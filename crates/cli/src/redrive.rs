@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
 use bbq_client::{Client, Error, MessageSelector, proto};
-use bbq_types::QueueName;
 use clap::Args;
 use serde_json::json;
 
@@ -21,7 +20,9 @@ use crate::global_args::GlobalArgs;
 use crate::numbers;
 use crate::output::{Output, print_stderr};
 use crate::record::{count_with_noun, count_with_verb};
-use crate::selector::{Action, SelectorArgs, Totals, may_match};
+use crate::selector::{
+    Action, SelectorArgs, Totals, default_dead_letter_queue, may_match, named_dead_letter_queue,
+};
 
 #[derive(Debug, Args)]
 pub struct Redrive {
@@ -200,9 +201,7 @@ impl Redrive {
 
 /// The dead-letter queue that `queue` names and its default one, whether they exist or not.
 fn dead_letter_queues(queue: &proto::Queue) -> BTreeSet<String> {
-    let named = queue.settings.as_ref().map(|settings| settings.dead_letter_queue.clone());
-    let default = queue.name.parse::<QueueName>().ok().and_then(|name| name.default_dead_letter_queue());
-    named.into_iter().filter(|name| !name.is_empty()).chain(default.map(|name| name.to_string())).collect()
+    named_dead_letter_queue(queue).into_iter().chain(default_dead_letter_queue(queue)).collect()
 }
 
 /// Mentions the dead letters of `queue` that have not reached its dead-letter queue.

@@ -100,18 +100,27 @@ impl SelectorArgs {
     }
 }
 
+/// The dead-letter queue in the settings of `queue`, which takes the place of the default one.
+pub(super) fn named_dead_letter_queue(queue: &proto::Queue) -> Option<String> {
+    Some(queue.settings.as_ref()?.dead_letter_queue.clone()).filter(|name| !name.is_empty())
+}
+
+/// The name of the default dead-letter queue, whether that queue exists or not.
+pub(super) fn default_dead_letter_queue(queue: &proto::Queue) -> Option<String> {
+    Some(queue.name.parse::<QueueName>().ok()?.default_dead_letter_queue()?.to_string())
+}
+
 /// Mentions the dead letters that went to the default dead-letter queue before `queue` named another, if
 /// `selector` asks for dead letters. A scan covers only the current one.
 pub(super) async fn warn_of_earlier_dead_letters(client: &Client, queue: &str, selector: &MessageSelector) {
     if !selector.failed && selector.source_queue != queue {
         return;
     }
-    let settings = client.get_queue(queue).await.ok().and_then(|queue| queue.settings);
-    let default = queue.parse::<QueueName>().ok().and_then(|name| name.default_dead_letter_queue());
+    let Ok(source) = client.get_queue(queue).await else { return };
     let own = MessageSelector { source_queue: queue.to_owned(), ..MessageSelector::default() };
-    if let Some(named) = settings.map(|it| it.dead_letter_queue).filter(|name| !name.is_empty())
-        && let Some(former) = default.filter(|name| name.as_str() != named)
-        && may_match(client, former.as_str(), own).await.unwrap_or(false)
+    if let Some(named) = named_dead_letter_queue(&source)
+        && let Some(former) = default_dead_letter_queue(&source).filter(|name| *name != named)
+        && may_match(client, &former, own).await.unwrap_or(false)
     {
         print_stderr(format_args!(
             "warning: the dead letters in {former} are left out, because {queue} now uses {named}; \
