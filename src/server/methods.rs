@@ -12,6 +12,8 @@ const PUBLISH: &[Permission] = &[Permission::Publish];
 const CONSUME: &[Permission] = &[Permission::Consume];
 const PUBLISH_OR_CONSUME: &[Permission] = &[Permission::Publish, Permission::Consume];
 const PUBLISH_OR_MANAGE: &[Permission] = &[Permission::Publish, Permission::Manage];
+const PUBLISH_OR_READ: &[Permission] = &[Permission::Publish, Permission::Read];
+const READ: &[Permission] = &[Permission::Read];
 const MANAGE: &[Permission] = &[Permission::Manage];
 /// The handler requires MANAGE unless the call declares what is already there.
 const MANAGE_TO_CHANGE: &[Permission] = &[Permission::Manage, Permission::Publish, Permission::Consume];
@@ -24,23 +26,26 @@ macro_rules! methods {
 }
 
 /// Every RPC, with its required permissions.
-pub(super) const METHODS: [RequiredPermissions; 58] = methods! {
+pub(super) const METHODS: [RequiredPermissions; 61] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" "Heartbeat" }
-        PUBLISH_OR_MANAGE { "GetMessage" "CancelMessage" }
+        PUBLISH_OR_READ { "GetMessage" }
+        PUBLISH_OR_MANAGE { "CancelMessage" }
         PUBLISH_OR_CONSUME { "Transact" };
     "bbq.v1.AdminService":
         NONE {
             "GetServer" "GetQueue" "ListQueues" "ListTopics" "WatchStats" "GetStatsHistory" "CreateWebLogin"
         }
         MANAGE_TO_CHANGE { "UpdateQueue" }
+        READ {
+            "PeekMessages" "ListLeases" "ExplainDelivery" "ListConsumers" "ListFailures" "ListOutcomes"
+            "ListHolds" "ListBacklogs" "GetSchedule" "ListSchedules"
+        }
         MANAGE {
-            "CreateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases"
-            "ExplainDelivery" "DeleteMessages" "PromoteMessages" "RedriveMessages"
+            "CreateQueue" "DeleteQueue" "PurgeQueue" "DeleteMessages" "PromoteMessages" "RedriveMessages" "UpdateHold"
             "CreateTopic" "UpdateTopic" "DeleteTopic" "CreateBinding" "DeleteBinding"
-            "ListConsumers" "ListFailures" "ListOutcomes"
-            "CreateSchedule" "GetSchedule" "ListSchedules" "UpdateSchedule" "DeleteSchedule" "RunSchedule"
+            "CreateSchedule" "UpdateSchedule" "DeleteSchedule" "RunSchedule"
         }
         ADMIN { "CreateToken" "ListTokens" "RotateToken" "RevokeToken" "Backup" };
     "bbq.v1.ClusterService":
@@ -67,7 +72,7 @@ pub(super) const READS: [&str; 5] = [
 ];
 
 /// The other audited RPCs: administrative changes, and backups.
-pub(super) const CHANGES: [&str; 24] = [
+pub(super) const CHANGES: [&str; 25] = [
     "/bbq.v1.AdminService/CreateQueue",
     "/bbq.v1.AdminService/UpdateQueue",
     "/bbq.v1.AdminService/DeleteQueue",
@@ -75,6 +80,7 @@ pub(super) const CHANGES: [&str; 24] = [
     "/bbq.v1.AdminService/DeleteMessages",
     "/bbq.v1.AdminService/PromoteMessages",
     "/bbq.v1.AdminService/RedriveMessages",
+    "/bbq.v1.AdminService/UpdateHold",
     "/bbq.v1.AdminService/CreateTopic",
     "/bbq.v1.AdminService/UpdateTopic",
     "/bbq.v1.AdminService/DeleteTopic",
@@ -118,13 +124,21 @@ mod tests {
     use prost::Message as _;
     use prost_types::FileDescriptorSet;
 
-    use super::{ADMIN, CHANGES, MANAGE, MANAGE_TO_CHANGE, METHODS, READS, STREAMING};
+    use super::{ADMIN, CHANGES, MANAGE, MANAGE_TO_CHANGE, METHODS, READ, READS, STREAMING};
 
     #[test]
     fn administrative_calls_are_audited_unless_they_reveal_no_message_and_no_token() {
-        let read_only = ["ListLeases", "ListConsumers", "GetSchedule", "ListSchedules", "GetCluster"];
+        let read_only = [
+            "ListLeases",
+            "ListConsumers",
+            "ListHolds",
+            "ListBacklogs",
+            "GetSchedule",
+            "ListSchedules",
+            "GetCluster",
+        ];
         for (path, required) in METHODS {
-            let is_administrative = [MANAGE, MANAGE_TO_CHANGE, ADMIN].contains(&required)
+            let is_administrative = [READ, MANAGE, MANAGE_TO_CHANGE, ADMIN].contains(&required)
                 && !read_only.iter().any(|name| path.ends_with(name));
             assert_eq!(CHANGES.contains(&path) || READS.contains(&path), is_administrative, "{path}");
         }

@@ -39,8 +39,8 @@ pub struct Caller {
 pub const NAMESPACE_HEADER: &str = "bbq-namespace";
 
 /// The permissions that allow a caller to see that a queue or topic exists. Any one of them suffices.
-pub(super) const VIEW_PERMISSIONS: [Permission; 3] =
-    [Permission::Consume, Permission::Publish, Permission::Manage];
+pub(super) const VIEW_PERMISSIONS: [Permission; 4] =
+    [Permission::Consume, Permission::Publish, Permission::Read, Permission::Manage];
 
 impl Caller {
     /// Every handler begins with this. Fails with `ATTEMPT_SUPERSEDED` if the client has repeated the call.
@@ -99,14 +99,15 @@ impl Caller {
         allows(&self.identity, &VIEW_PERMISSIONS, queue, origin)
     }
 
-    pub(super) fn can_manage(&self, queue: &QueueName) -> bool {
+    /// Whether the caller has `permission` on `queue`, whoever created it.
+    pub(super) fn can(&self, permission: Permission, queue: &QueueName) -> bool {
         [QueueOrigin::User, QueueOrigin::Server]
             .into_iter()
-            .all(|origin| self.can_manage_queue(queue, origin))
+            .all(|origin| allows(&self.identity, &[permission], queue, origin))
     }
 
-    pub(super) fn can_manage_queue(&self, queue: &QueueName, origin: QueueOrigin) -> bool {
-        allows(&self.identity, &[Permission::Manage], queue, origin)
+    pub(super) fn can_read_queue(&self, queue: &QueueName, origin: QueueOrigin) -> bool {
+        allows(&self.identity, &[Permission::Read], queue, origin)
     }
 
     /// Whether the caller may see `queue`, whoever created it.

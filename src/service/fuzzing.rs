@@ -29,7 +29,7 @@ use super::tokens::{Tokens, now};
 use super::{Caller, RequestLimits, Services};
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
-const CALLS: [&str; 46] = [
+const CALLS: [&str; 49] = [
     "QueueService/Publish",
     "QueueService/Ack",
     "QueueService/Nack",
@@ -76,6 +76,9 @@ const CALLS: [&str; 46] = [
     "QueueService/GetMessage",
     "QueueService/CancelMessage",
     "AdminService/UpdateTopic",
+    "AdminService/UpdateHold",
+    "AdminService/ListHolds",
+    "AdminService/ListBacklogs",
 ];
 
 /// The prefix of the names on which the restricted caller has no permission.

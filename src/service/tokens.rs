@@ -17,6 +17,7 @@ use bbq_auth::tokens::{
 use bbq_broker::{BrokerError, Handle, wall_clock};
 use tonic::Status;
 
+use super::caller::Permission;
 use super::validate::{UnsettledClock, settled_clock};
 
 /// The tokens, during one leadership term.
@@ -72,6 +73,9 @@ impl Tokens {
         time_to_live: Option<Duration>,
         kind: TokenKind,
     ) -> Result<NewToken, TokenError> {
+        if grants.iter().any(|grant| grant.permission == Permission::Read) {
+            self.writer.broker.require_version("the READ permission", Permission::READ_SINCE).await?;
+        }
         let TokenKind::For(holder) = kind else {
             let time_to_live = self.lifetime(time_to_live)?;
             let plan = |table: &TokenTable| {

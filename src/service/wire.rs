@@ -4,10 +4,11 @@
 
 use bbq_api::proto;
 use bbq_broker::{
-    CircuitView, ClockView, DeadLetterAttributes, Depth, LeaseView, MessageState, PeekedMessage,
+    CircuitView, ClockView, DeadLetterAttributes, Depth, HoldCounts, LeaseView, MessageState, PeekedMessage,
 };
 use bbq_types::{
-    CircuitState, DeliveryState, DeliveryStatus, LeaseOwner, Millis, REASON_DISK_DAMAGE, Sequence, WallTime,
+    CircuitState, DeliveryState, DeliveryStatus, EarlierError, Group, LeaseOwner, Millis, REASON_DISK_DAMAGE,
+    Sequence, WallTime,
 };
 use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
 
@@ -17,6 +18,7 @@ pub(super) fn queue_stats(
     consumers: u64,
     circuit: Option<CircuitView>,
     waiting_keys: u64,
+    holds: HoldCounts,
     clock: &ClockView,
 ) -> proto::QueueStats {
     let circuit_state = match circuit.map(|it| it.circuit.state(it.breaker, clock.now())) {
@@ -32,6 +34,9 @@ pub(super) fn queue_stats(
             .and_then(|it| it.circuit.open)
             .map(|open| timestamp(clock.wall(open.opened_at))),
         waiting_keys,
+        paused_groups: holds.pauses,
+        throttled_groups: holds.rates,
+        paused_messages: holds.paused_messages,
         ready: depth.ready,
         scheduled: depth.scheduled,
         retrying: depth.retrying,
@@ -60,7 +65,15 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
             consumer_name: failure.consumer.name.clone(),
             peer: failure.consumer.peer.clone(),
             failed_at: Some(timestamp(clock.wall(failure.at))),
+            unhandled: false,
         });
+    let unhandled = delivery_state.as_ref().and_then(DeliveryState::unhandled).map(|note| proto::Failure {
+        error: note.reason.to_string(),
+        consumer_name: note.consumer_name.clone(),
+        peer: String::new(),
+        failed_at: Some(timestamp(clock.wall(note.at))),
+        unhandled: true,
+    });
     let attempts = delivery_state.as_ref().map_or(0, DeliveryState::counted_attempts);
     // Until a dead letter is delivered again, it shows how it failed in the queue that it came from.
     let has_moved = message.content.envelope().is_some_and(|envelope| envelope.first_published_at.is_some());
@@ -75,6 +88,7 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
             consumer_name: attribute("consumer").unwrap_or_default(),
             peer: attribute("peer").unwrap_or_default(),
             failed_at: attribute("failed-at").and_then(|at| at.parse().ok()),
+            unhandled: false,
         })
     };
     let dead_letter = attribute("queue").map(|source_queue| proto::DeadLetter {
@@ -91,15 +105,44 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
         .content
         .is_lost()
         .then(|| proto::Failure { error: REASON_DISK_DAMAGE.to_owned(), ..Default::default() });
+    let earlier_errors = match delivery_state.as_ref().filter(|_| last_failure.is_some()) {
+        Some(state) => earlier_errors(state.earlier_errors(), clock),
+        None => earlier_errors_of_dead_letter(&attributes),
+    };
     proto::PeekedMessage {
+        earlier_errors,
         dead_letter,
         ready_at,
-        last_failure: lost.or(last_failure).or_else(earlier_failure),
+        last_failure: lost.or(unhandled).or(last_failure).or_else(earlier_failure),
         sequence: message.sequence.0,
         state: state.into(),
         attempts: earlier_attempts.unwrap_or(attempts),
         published_at: Some(timestamp(clock.wall(message.first_published_at()))),
         message: Some(encoded.clone()),
+    }
+}
+
+pub(super) fn earlier_errors(errors: &[EarlierError], clock: &ClockView) -> Vec<proto::EarlierError> {
+    let convert = |EarlierError { error, at }: &EarlierError| proto::EarlierError {
+        error: error.to_string(),
+        failed_at: Some(timestamp(clock.wall(*at))),
+    };
+    errors.iter().map(convert).collect()
+}
+
+pub(super) fn earlier_errors_of_dead_letter(
+    attributes: &DeadLetterAttributes<'_>,
+) -> Vec<proto::EarlierError> {
+    let convert =
+        |(at, error): (_, &str)| proto::EarlierError { error: error.to_owned(), failed_at: Some(at) };
+    attributes.earlier_errors().map(convert).collect()
+}
+
+/// The fields `kind` and `fairness_key`, one of which is empty.
+pub(super) fn group(group: Group) -> (String, String) {
+    match group {
+        Group::Kind(kind) => (kind, String::new()),
+        Group::Key { text, .. } => (String::new(), text),
     }
 }
 

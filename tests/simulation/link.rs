@@ -227,6 +227,7 @@ impl Link for Client {
             .await
             .map_err(failure)?;
         let moved = |PeekedMessage { message, sub_queue, .. }| MessageMove {
+            body: None,
             message,
             sub_queue,
             to: name(to),

@@ -96,6 +96,9 @@ settings! {
     /// Limits the rate of deliveries across all consumers; `None`, the default, for no limit. Messages wait
     /// in the queue and use no attempts.
     rate_limit(limit: impl Into<Option<RateLimit>>) = limit.into();
+    /// Limits the rate of deliveries of each fairness key; `None`, the default, for no limit. Only for UNORDERED
+    /// queues.
+    rate_limit_per_key(limit: impl Into<Option<RateLimit>>) = limit.into();
     /// The maximum number of leased messages across all consumers; 0, the default, for no limit. Not for
     /// AT_MOST_ONCE queues.
     max_in_flight(messages: u32) = messages;

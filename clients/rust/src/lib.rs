@@ -44,6 +44,7 @@ mod error;
 mod failed_messages;
 mod failure;
 mod handler;
+mod holds;
 mod job;
 mod json;
 mod kind;

@@ -50,6 +50,7 @@ named_by!(queue: PeekMessagesRequest, ListLeasesRequest, ListConsumersRequest, D
 named_by!(queue: PromoteMessagesRequest, RedriveMessagesRequest, GetStatsHistoryRequest);
 named_by!(queue: ListFailuresRequest, ListSchedulesRequest);
 named_by!(queue: GetMessageRequest, CancelMessageRequest, ListOutcomesRequest);
+named_by!(queue: UpdateHoldRequest, ListHoldsRequest, ListBacklogsRequest);
 named_by!(name: CreateScheduleRequest, GetScheduleRequest, UpdateScheduleRequest, DeleteScheduleRequest);
 named_by!(name: CreateQueueRequest, GetQueueRequest, UpdateQueueRequest, DeleteQueueRequest);
 named_by!(name: PurgeQueueRequest, CreateTopicRequest, DeleteTopicRequest, RunScheduleRequest);

@@ -97,6 +97,9 @@ sections! {
         Gauge bbq_queue_is_dead_letter_queue(queue)
             "1 if the server created the queue for dead letters, or another queue names it for them.";
         Gauge bbq_queue_paused(queue) "1 while the queue is paused.";
+        Gauge bbq_queue_paused_groups(queue) "Kinds and fairness keys that are paused.";
+        Gauge bbq_queue_paused_messages(queue)
+            "The part of `bbq_queue_ready` that is known to belong to a paused kind or fairness key.";
         Gauge bbq_queue_waiting_keys(queue)
             "Fairness keys with a lane of their own, which not every waiting key gets. A key counts once for each priority.";
         Gauge bbq_queue_rate_limit(queue) "The rate limit, in messages per second. Absent without one.";
@@ -118,6 +121,8 @@ sections! {
         Counter bbq_queue_acked_total(queue) "Messages acked.";
         Counter bbq_queue_failed_total(queue)
             "Failed attempts, whether or not they count towards `max_attempts`.";
+        Counter bbq_queue_unhandled_total(queue)
+            "Deliveries that a worker has put back for another worker, for example because of an unknown kind.";
         Counter bbq_queue_dead_lettered_total(queue)
             "Messages moved from this queue to its dead-letter queue.";
         Counter bbq_queue_dropped_total(queue, reason)

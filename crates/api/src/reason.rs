@@ -174,6 +174,8 @@ reasons! {
         "The namespace has used its share of schedules." => "Delete some, or raise `memory`.";
     TooManyBindings = "TOO_MANY_BINDINGS", ResourceExhausted, No, None, ["topic"],
         "The topic has reached its limit of bindings." => "Delete some.";
+    TooManyHolds = "TOO_MANY_HOLDS", ResourceExhausted, No, None, ["queue"],
+        "The queue has reached its limit of paused or throttled kinds, or of such keys." => "End some holds.";
     TooManyTokens = "TOO_MANY_TOKENS", ResourceExhausted, No, None, [],
         "The server has reached its limit of tokens." => "Revoke some.";
     TooManyCalls = "TOO_MANY_CALLS", ResourceExhausted, No, Some(200), ["key", "caller", "held", "limit"],
@@ -209,6 +211,9 @@ reasons! {
             => "Fix or drop that message, and publish this one again.";
     QueueNotEmpty = "QUEUE_NOT_EMPTY", FailedPrecondition, No, None, ["queue", "field"],
         "The setting can change only while the queue is empty." => "Drain or purge the queue first.";
+    HoldNotSupported = "HOLD_NOT_SUPPORTED", FailedPrecondition, No, None, ["queue"],
+        "A FIFO or BY_KEY queue cannot pause or throttle one kind or key."
+            => "Pause or throttle the whole queue, or use an UNORDERED queue.";
     QueueInUse = "QUEUE_IN_USE", FailedPrecondition, No, None, ["queue", "used_by"],
         "The queue to delete is another queue's dead-letter queue." => "Update the other queue first.";
     QueueBound = "QUEUE_BOUND", FailedPrecondition, No, None, ["queue", "topic", "pattern"],

@@ -58,6 +58,7 @@ impl From<SettingsError> for InvalidField {
         match error {
             SettingsError::NoLimit => Self::new("settings.overflow", problem),
             SettingsError::KeyLimitNotSupported => Self::new("settings.max_in_flight_per_key", problem),
+            SettingsError::KeyRateNotSupported => Self::new("settings.rate_limit_per_key", problem),
             SettingsError::InFlightLimitNotSupported => Self::new("settings.max_in_flight", problem),
             SettingsError::BreakerNotSupported => Self::new("settings.circuit_breaker", problem),
             SettingsError::DelayOutlastsTtl { .. } => Self::new("settings.delay", problem),

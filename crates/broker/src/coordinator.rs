@@ -13,7 +13,7 @@ use bbq_raft::replica::Replica;
 use bbq_types::{ClockOffset, ClusterVersion, Command, FoundIds, Millis, Timestamp};
 
 use super::admin::explain::{Explainer, explain_missing, explain_route};
-use super::admin::{peek, tokens, topics};
+use super::admin::{holds, peek, tokens, topics};
 use super::batch::{Batch, Stage, prepare_response};
 use super::cron::CronIndex;
 use super::dispatch::Dispatcher;
@@ -405,6 +405,13 @@ impl Coordinator {
             Request::List { page_request, prefix, reply } => {
                 prepare_response(reply, Ok(admin::list(state, &page_request, &prefix)))
             }
+            Request::UpdateHold { queue, group, change, reply } => {
+                prepare_response(reply, holds::update(state, batch, &queue, group, change))
+            }
+            Request::Holds { queue, reply } => prepare_response(
+                reply,
+                state.queue_by_name(&queue).map(|queue| holds::list(queue, batch.now)),
+            ),
             Request::MoveMessages { queue, messages, reply } => {
                 prepare_response(reply, admin::move_messages(state, batch, &queue, messages, found))
             }
@@ -644,7 +651,7 @@ impl Coordinator {
         statistics.refresh_totals(engine)
     }
 
-    /// Removes the producers and ids whose retention has ended.
+    /// Removes the producers and ids whose retention has ended, and the holds and rates that no longer matter.
     pub(crate) fn prune(&mut self, batch: &mut Batch) {
         let mut expiries = self.state.store().id_usages().values().filter_map(|usage| usage.expires_at);
         // An idle server takes no checkpoint without an entry.

@@ -88,6 +88,21 @@ pub enum BrokerError {
         name = .1.name()
     )]
     NotEmpty(QueueName, SettingsField),
+    #[error(
+        "queue {0} is ordered, so a paused or throttled kind or key would hold up its other messages; pause or \
+         throttle the whole queue (`bbq queue pause {0}`, `bbq queue update {0} --rate RATE`)"
+    )]
+    HoldNotSupported(QueueName),
+    #[error(
+        "queue {0} has a paused or throttled kind or key, which an ordered queue cannot have; `bbq backlog {0}` lists \
+         them, and `bbq queue resume` and `bbq queue throttle` end them"
+    )]
+    HasHolds(QueueName),
+    #[error(
+        "queue {queue} has reached its limit of {limit} paused or throttled {noun}; end some (`bbq backlog {queue}` \
+         lists them), or pause or throttle the whole queue"
+    )]
+    TooManyHolds { queue: QueueName, limit: usize, noun: &'static str },
     /// The caller's grants cover a queue of this name only if it has the other origin.
     #[error("token {token} lacks a permission on queue {queue}")]
     Denied { token: String, any_of: Vec<&'static str>, queue: QueueName },

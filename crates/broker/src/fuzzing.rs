@@ -188,6 +188,12 @@ impl Listener {
             Request::Delete { queue, .. } | Request::Purge { queue, .. } | Request::Oldest { queue, .. } => {
                 self.check_queue(&queue);
             }
+            Request::Holds { queue, .. } => self.check_queue(&queue),
+            Request::UpdateHold { queue, group, change, .. } => {
+                self.check_queue(&queue);
+                let (bbq_types::Group::Kind(text) | bbq_types::Group::Key { text, .. }) = group;
+                assert!((1..=256).contains(&text.len()) && change != super::HoldChange::default());
+            }
             Request::Explain { queue, message, .. } => {
                 self.check_queue(&queue);
                 assert!(message.is_none(), "the queue is empty: there is no message to explain");
@@ -351,6 +357,7 @@ fn empty_queue_view(name: QueueName) -> QueueView {
         activity: super::Activity::default(),
         is_dead_letter_queue: true,
         waiting_keys: 0,
+        holds: Default::default(),
         has_damage: false,
     }
 }

@@ -12,9 +12,9 @@ use bbq_api::buffers::WeakReservation;
 use bbq_store::LogKey;
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
-    ClusterVersion, Content, FoundIds, LeaseOwnerId, PackedAttributes, ProducerRequest, Published, QueueId,
-    QueueName, QueueSettings, Receipt, ReceiptFailure, RoutingKey, RowChange, RowTable, ScheduleName,
-    Sequence, SmallList, Timestamp, TopicName,
+    ClusterVersion, Content, FoundIds, Group, Hold, LeaseOwnerId, PackedAttributes, ProducerRequest,
+    Published, QueueId, QueueName, QueueSettings, Receipt, ReceiptFailure, RoutingKey, RowChange, RowTable,
+    ScheduleName, Sequence, SmallList, Timestamp, TopicName,
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::admin::consumers::{ConsumerPosition, ConsumerView};
 use super::admin::explain::{ExplainTarget, RouteExplanation};
 use super::admin::explanation::Explanation;
+use super::admin::holds::{HoldChange, HoldView};
 use super::admin::peek::waiting_since;
 use super::batch::{Batch, prepare_response};
 use super::clock::ClockView;
@@ -180,6 +181,11 @@ requests! {
     /// Lists the queues whose names start with `prefix`, in name order.
     List => pub fn list(page_request: PageRequest<String>, prefix: String) -> Page<QueueView, QueueName>;
 
+    /// Pauses, resumes or throttles a kind or a key, and returns its hold before and after. Safe to retry.
+    UpdateHold => pub fn update_hold(queue: QueueName, group: Group, change: HoldChange) -> (Hold, HoldView);
+    /// Lists the holds that are in force.
+    Holds => pub fn holds(queue: QueueName) -> Vec<HoldView>;
+
     /// Moves messages to other queues, stopping at the first full target. Safe to retry.
     MoveMessages => pub fn move_messages(queue: QueueName, messages: Vec<MessageMove>) -> MoveResult;
     /// Deletes messages in any state, and returns how many still existed. Safe to retry; fails if the queue
@@ -278,6 +284,7 @@ impl Request {
                 | Self::ListSchedules { .. }
                 | Self::Consumers { .. }
                 | Self::History { .. }
+                | Self::Holds { .. }
                 | Self::Leases { .. }
         )
     }

@@ -59,6 +59,7 @@ pub use accounts::{Capacity, Exceeded, Limit, LoneNamespace, Pool};
 pub use admin::consumers::{ConsumerPosition, ConsumerView};
 pub use admin::explain::{ExplainTarget, RouteExplanation};
 pub use admin::explanation::Explanation;
+pub use admin::holds::{HoldChange, HoldCounts, HoldView, PauseChange};
 pub use bbq_engine::{AttemptEnd, Depth};
 pub use bbq_raft::replica::RecoveryError;
 pub use bbq_store::{Backup, LogKey};

@@ -3,18 +3,20 @@
 //!
 //! Features own the rest of their state. They learn of each other's commands through [`Waits`].
 //!
-//! Invariant: the broker changes the engine only through [`State::apply`].
+//! Invariant: the broker changes the engine only through [`State::apply`]. The sleep of lanes is no
+//! replicated state.
 
 use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
 use bbq_store::{DiskSpace, Store};
 use bbq_types::{
-    Change, CircuitState, Command, Excess, LeaseOwnerId, Overflow, QueueId, QueueName, RETAINED_BYTES_MAX,
-    Timestamp, TopicName,
+    Change, CircuitState, Command, Excess, Lane, LeaseOwnerId, Overflow, QueueId, QueueName,
+    RETAINED_BYTES_MAX, Timestamp, TopicName,
 };
 
 use super::accounts::{Account, Accounts, Disk, Exceeded, Item, Pool};
+use super::admin::holds::HoldCounts;
 use super::batch::Batch;
 use super::dispatch::consumers::Consumers;
 use super::error::BrokerError;
@@ -148,6 +150,15 @@ impl State {
         }
         self.replica.store_changes(effects.changes);
         outcome
+    }
+
+    /// See [`Engine::put_lanes_to_sleep`].
+    pub(crate) fn put_lanes_to_sleep(&mut self, id: QueueId, lanes: &[(Lane, Timestamp)]) {
+        self.replica.engine.put_lanes_to_sleep(id, lanes);
+    }
+
+    pub(crate) fn wake_lanes(&mut self, id: QueueId, now: Timestamp) {
+        self.replica.engine.wake_lanes(id, now);
     }
 
     fn drops_oldest(&self, id: QueueId) -> bool {
@@ -340,6 +351,7 @@ impl State {
             activity,
             is_dead_letter_queue: self.engine().is_dead_letter_queue(queue),
             waiting_keys: queue.own_lane_count() as u64,
+            holds: HoldCounts::of(queue, self.engine().record().now),
             has_damage: self.store().has_damage_in(queue.record().id),
         }
     }

@@ -30,6 +30,10 @@ impl From<BrokerError> for ApiError {
             BrokerError::NotEmpty(queue, field) => {
                 with_reason(Reason::QueueNotEmpty).with("queue", queue).with("field", field.name())
             }
+            BrokerError::HoldNotSupported(queue) | BrokerError::HasHolds(queue) => {
+                with_reason(Reason::HoldNotSupported).with("queue", queue)
+            }
+            BrokerError::TooManyHolds { queue, .. } => with_reason(Reason::TooManyHolds).with("queue", queue),
             BrokerError::Denied { token, any_of, queue } => {
                 denied(&token, &any_of, Some(("queue", queue.as_str())))
             }

@@ -13,9 +13,11 @@ use bbq_types::{
     QueueSettings, Receipt, ReceiptFailure, Retry, RoutingKey, RoutingPattern, Sequence, SettingsField,
     SmallList, StoredMessage, SubQueue, Timestamp, TopicName,
 };
+use bytes::Bytes;
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::admin::holds::HoldCounts;
 use super::error::BrokerError;
 use super::stats::activity::Activity;
 use crate::limits::{CallerName, Permit};
@@ -110,6 +112,7 @@ pub struct QueueView {
     pub is_dead_letter_queue: bool,
     /// The number of fairness keys that have a lane of their own.
     pub waiting_keys: u64,
+    pub holds: HoldCounts,
     /// Whether messages of the queue are damaged on this node's disk, and have not been repaired yet.
     pub has_damage: bool,
 }
@@ -301,6 +304,8 @@ pub struct MessageMove {
     pub sub_queue: SubQueue,
     pub to: QueueName,
     pub if_replaced: IfReplaced,
+    /// The body that the message has in the target, if that is to be another.
+    pub body: Option<Bytes>,
 }
 
 /// The policy for moving a dead letter whose id has since passed to a newer message.

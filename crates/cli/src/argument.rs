@@ -198,11 +198,12 @@ pub(super) fn grant(text: &str) -> Result<Grant, String> {
     let permission = match choice_name(permission).as_str() {
         "publish" => Permission::Publish,
         "consume" => Permission::Consume,
+        "read" => Permission::Read,
         "manage" => Permission::Manage,
         "admin" => Permission::Admin,
         _ => {
             return Err(
-                "give admin, or publish, consume or manage, optionally followed by `:NAME` or `:PREFIX*`"
+                "give admin, or publish, consume, read or manage, optionally followed by `:NAME` or `:PREFIX*`"
                     .to_owned(),
             );
         }

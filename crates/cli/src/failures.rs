@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::connection::with_client;
 use crate::deletion::Consent;
 use crate::global_args::GlobalArgs;
-use crate::inspect::{failure_json, failure_origin, preview};
+use crate::inspect::{earlier_errors_json, earlier_errors_text, failure_json, failure_origin, preview};
 use crate::numbers::{self, check_unambiguous};
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, escape, escape_lines, print_stderr};
@@ -115,7 +115,7 @@ impl Failures {
     }
 
     async fn retry(&self, client: &Client, selector: &MessageSelector, output: &mut Output) -> Result<()> {
-        let action = Action::Redrive { target: String::new(), count: None };
+        let action = Action::Redrive { target: String::new(), count: None, body: None };
         let totals = action.apply(client, &self.queue, selector).await?;
         let promoted = totals.promoted;
         let redriven = totals.changed;
@@ -159,14 +159,14 @@ impl Failures {
     }
 }
 
-/// A scan of failed messages leaves out the dead letters in a queue that the token may not manage.
+/// A scan of failed messages leaves out the dead letters in a queue that the token's grants don't cover.
 pub(super) async fn warn_of_hidden_dead_letters(client: &Client, queue: &str) {
     let settings = client.get_queue(queue).await.ok().and_then(|queue| queue.settings);
     if let Some(name) = settings.map(|it| it.dead_letter_queue).filter(|name| !name.is_empty())
         && let Err(Error::PermissionDenied(_)) = peek_first(client, &name).await
     {
         print_stderr(format_args!(
-            "warning: the dead letters are left out: your token may not manage {name}"
+            "warning: the dead letters are left out: the grants of your token don't cover {name}"
         ));
     }
 }
@@ -200,16 +200,20 @@ fn group_text(group: &proto::FailureGroup) -> String {
 fn example_text(example: &proto::FailedMessage) -> String {
     let state = match format_timestamp(example.retry_at) {
         _ if example.dead => "a dead letter".to_owned(),
+        _ if example.failure.as_ref().is_some_and(|failure| failure.unhandled) => {
+            "waits for a worker that can run it".to_owned()
+        }
         Some(at) => format!("retries at {at}"),
         None => "is due for a retry".to_owned(),
     };
     let failure = example.failure.clone().unwrap_or_default();
     format!(
-        "{} of {}: {state}, after {}\n  body: {}\n  failed ({}):\n    {}",
+        "{} of {}: {state}, after {}\n  body: {}{}\n  failed ({}):\n    {}",
         message_label(example.sequence, &example.kind, &example.id),
         example.queue,
         count_with_noun(example.attempts, "attempt"),
         preview(whole_characters(&example.body_prefix)),
+        earlier_errors_text(&example.earlier_errors),
         failure_origin(&failure),
         escape_lines(&failure.error)
     )
@@ -233,6 +237,7 @@ fn group_json(group: &proto::FailureGroup) -> Value {
             ("dead", example.dead.into()),
             ("attempts", example.attempts.into()),
             ("failure", example.failure.as_ref().map(failure_json).into()),
+            ("earlier_errors", earlier_errors_json(&example.earlier_errors)),
             ("retry_at", format_timestamp(example.retry_at).into()),
             bytes_json(["body_prefix", "body_prefix_base64"], &example.body_prefix),
         ])
@@ -262,6 +267,10 @@ mod tests {
                 ..Default::default()
             }),
             retry_at: None,
+            earlier_errors: vec![proto::EarlierError {
+                error: "no route".into(),
+                failed_at: Some(Default::default()),
+            }],
             kind: "mail".into(),
             id: "m-1".into(),
             body_prefix: b"gr\xc3".to_vec().into(),
@@ -269,6 +278,7 @@ mod tests {
         let expected = "\
 message 7 [mail m-1] of jobs.dead: a dead letter, after 3 attempts
   body: gr
+  failed earlier (1970-01-01T00:00:00.000Z): no route
   failed (mailer, 1970-01-01T00:00:00.000Z):
     boom\\u{1b}
     at send";

@@ -167,6 +167,7 @@ fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 13], Value) {
         ("ready_at", ready_at.clone().into()),
         ("dead_letter", dead_letter.map(dead_letter_json).into()),
         ("last_failure", peeked.last_failure.as_ref().map(failure_json).into()),
+        ("earlier_errors", earlier_errors_json(&peeked.earlier_errors)),
     ]);
     json.append(&mut record::message_json(&message));
     let cells = [
@@ -201,8 +202,28 @@ pub(super) fn failure_json(failure: &proto::Failure) -> Value {
         ("consumer_name", failure.consumer_name.clone().into()),
         ("peer", failure.peer.clone().into()),
         ("failed_at", format_timestamp(failure.failed_at).into()),
+        ("unhandled", failure.unhandled.then_some(true).into()),
     ]);
     fields.into()
+}
+
+/// Null if there is none.
+pub(super) fn earlier_errors_json(errors: &[proto::EarlierError]) -> Value {
+    let to_json =
+        |it: &proto::EarlierError| json!({"error": it.error, "failed_at": format_timestamp(it.failed_at)});
+    if errors.is_empty() { Value::Null } else { errors.iter().map(to_json).collect() }
+}
+
+/// One indented line for each error, each after a line break.
+pub(super) fn earlier_errors_text(errors: &[proto::EarlierError]) -> String {
+    let line = |it: &proto::EarlierError| {
+        format!(
+            "\n  failed earlier ({}): {}",
+            format_timestamp(it.failed_at).unwrap_or_default(),
+            escape(&it.error)
+        )
+    };
+    errors.iter().map(line).collect::<Vec<_>>().concat()
 }
 
 /// Formats a failure for a table, as `FIRST LINE (CONSUMER, TIME)`.
@@ -216,7 +237,8 @@ fn failure_details(peeked: &proto::PeekedMessage) -> String {
     let proto::Message { kind, id, .. } = message.clone().unwrap_or_default();
     let label = message_label(*sequence, &kind, &id);
     let Some(failure) = last_failure else { return format!("{label} has not failed") };
-    format!("{label} ({}):\n  {}", failure_origin(failure), escape_lines(&failure.error))
+    let earlier = earlier_errors_text(&peeked.earlier_errors);
+    format!("{label} ({}):\n  {}{earlier}", failure_origin(failure), escape_lines(&failure.error))
 }
 
 /// `CONSUMER, TIME`. A consumer without a name is shown by its address.
@@ -338,6 +360,7 @@ mod tests {
                 error: "no\troute\n  at send".into(),
                 consumer_name: "mailer".into(),
                 peer: "10.0.0.1:5".into(),
+                unhandled: false,
                 failed_at: Some(prost_types::Timestamp { seconds: 0, nanos: 0 }),
             }),
             ..Default::default()

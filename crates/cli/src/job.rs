@@ -6,14 +6,15 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use bbq_client::{CancelResult, Cancellation, Client, DropReason, JobState, MessageStatus};
+use bbq_client::{CancelResult, Cancellation, Client, DropReason, JobState, MessageStatus, proto};
 use bbq_types::notation::duration;
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Map, Value};
 
 use crate::connection::with_client;
 use crate::global_args::GlobalArgs;
-use crate::inspect::{preview, summary};
+use crate::holds::group_text;
+use crate::inspect::{earlier_errors_json, preview, summary};
 use crate::output::{Output, escape, escape_lines, print_stderr};
 use crate::record::{
     bytes_json, enum_name, field_line, format_duration, format_timestamp, json_object, message_json,
@@ -184,7 +185,7 @@ pub(super) fn state_text(status: &MessageStatus) -> String {
 }
 
 /// The fields of a status in the order of `show`. Those that are unset are null.
-fn status_fields(status: &MessageStatus) -> [(&'static str, Value); 15] {
+fn status_fields(status: &MessageStatus) -> [(&'static str, Value); 17] {
     let bytes = |keys: [&'static str; 2], bytes: &[u8]| match bytes {
         [] => (keys[0], Value::Null),
         _ => bytes_json(keys, bytes),
@@ -193,6 +194,7 @@ fn status_fields(status: &MessageStatus) -> [(&'static str, Value); 15] {
         ("id", status.id.as_str().into()),
         ("kind", text_json(&status.kind)),
         ("state", state_name(status).into()),
+        ("pause", status.pause.as_ref().map(pause_json).into()),
         ("cancel_requested", status.cancel_requested.then_some(true).into()),
         ("drop_reason", drop_reason_name(status).into()),
         ("sequence", status.sequence.into()),
@@ -201,6 +203,7 @@ fn status_fields(status: &MessageStatus) -> [(&'static str, Value); 15] {
         ("ready_at", format_timestamp(status.ready_at).into()),
         ("started_at", format_timestamp(status.started_at).into()),
         ("finished_at", format_timestamp(status.finished_at).into()),
+        ("earlier_errors", earlier_errors_json(&status.earlier_errors)),
         ("last_error", text_json(&status.last_error)),
         bytes(["progress", "progress_base64"], &status.progress),
         bytes(["result", "result_base64"], &status.result),
@@ -212,9 +215,35 @@ pub(super) fn status_json(status: &MessageStatus) -> Map<String, Value> {
     json_object(status_fields(status))
 }
 
+fn pause_json(pause: &proto::Pause) -> Map<String, Value> {
+    json_object([
+        ("kind", text_json(&pause.kind)),
+        ("fairness_key", text_json(&pause.fairness_key)),
+        ("paused_at", format_timestamp(pause.paused_at).into()),
+        ("paused_until", format_timestamp(pause.paused_until).into()),
+    ])
+}
+
+fn pause_text(pause: &proto::Pause) -> String {
+    let until = format_timestamp(pause.paused_until).map_or_default(|until| format!(" until {until}"));
+    format!("{} is paused{until}", group_text(&pause.kind, &pause.fairness_key))
+}
+
 fn status_text(status: &MessageStatus) -> String {
-    let fields = status_fields(status).into_iter().filter(|(_, value)| !value.is_null());
-    fields.map(|(key, value)| escape_lines(&field_line(key, &value))).collect::<Vec<_>>().join("\n")
+    let mut lines = Vec::new();
+    for (key, value) in status_fields(status).into_iter().filter(|(_, value)| !value.is_null()) {
+        match (key, &status.pause) {
+            ("pause", Some(pause)) => lines.push(field_line(key, &pause_text(pause).into())),
+            ("earlier_errors", _) => {
+                for proto::EarlierError { error, failed_at } in &status.earlier_errors {
+                    let at = format_timestamp(*failed_at).unwrap_or_default();
+                    lines.push(field_line("earlier_error", &format!("{at} {error}").into()));
+                }
+            }
+            _ => lines.push(field_line(key, &value)),
+        }
+    }
+    lines.iter().map(|line| escape_lines(line)).collect::<Vec<_>>().join("\n")
 }
 
 /// One line of `--watch`: the state, and what there is to say in it.
@@ -227,5 +256,6 @@ fn change_text(status: &MessageStatus) -> String {
     };
     let until = format_timestamp(status.ready_at).map_or_default(|at| format!(", ready at {at}"));
     let separator = if detail.is_empty() { "" } else { ": " };
-    escape(&format!("{}{until}{separator}{detail}", state_text(status)))
+    let pause = status.pause.as_ref().map_or_default(|pause| format!(" ({})", pause_text(pause)));
+    escape(&format!("{}{pause}{until}{separator}{detail}", state_text(status)))
 }

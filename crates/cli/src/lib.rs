@@ -6,6 +6,7 @@
 
 mod apply;
 pub mod argument;
+mod backlog;
 mod backup;
 pub mod bench;
 mod cluster;
@@ -17,6 +18,7 @@ mod exec_variables;
 mod failures;
 mod field;
 mod global_args;
+mod holds;
 mod input;
 mod inspect;
 mod job;
@@ -57,7 +59,7 @@ pub use token::TokenCall;
 /// The commands that only call a server.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
-    /// Create, show, list, change, pause, delete and purge queues
+    /// Create, show, list, change, pause, throttle, delete and purge queues
     #[command(subcommand)]
     Queue(queue::QueueCommand),
     /// Create, list, delete, bind and unbind topics
@@ -89,6 +91,8 @@ pub enum ClientCommand {
     Leases(inspect::Leases),
     /// Show the connected consumers, idle ones too, and what they hold
     Workers(inspect::Workers),
+    /// Show the kinds and keys with the most waiting messages, and those that are paused or throttled
+    Backlog(backlog::Backlog),
     /// Show a queue's failed messages grouped by error, and retry or delete them
     Failures(failures::Failures),
     /// Show how a queue's messages with an id have ended, newest first
@@ -130,6 +134,7 @@ impl ClientCommand {
             Self::Peek(command) => Box::pin(command.run(global)),
             Self::Leases(command) => Box::pin(command.run(global)),
             Self::Workers(command) => Box::pin(command.run(global)),
+            Self::Backlog(command) => Box::pin(command.run(global)),
             Self::Failures(command) => Box::pin(command.run(global)),
             Self::Outcomes(command) => Box::pin(command.run(global)),
             Self::Explain(command) => Box::pin(command.run(global)),

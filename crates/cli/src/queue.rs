@@ -1,11 +1,14 @@
-//! `bbq queue create|show|list|watch|update|pause|resume|delete|purge`.
+//! `bbq queue create|show|list|watch|update|pause|resume|throttle|delete|purge`.
 //!
-//! The settings flags are in [`super::settings`], and `watch` is in [`super::watch`].
+//! The settings flags are in [`super::settings`], `watch` is in [`super::watch`], and the commands for one kind or
+//! key are in [`super::holds`].
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Result, bail};
 use bbq_client::{Client, Error, proto};
+use bbq_types::notation::duration;
 use bbq_types::{QueueName, SettingsField};
 use clap::{ArgGroup, Args, Subcommand};
 use indicatif::HumanBytes;
@@ -16,6 +19,7 @@ use crate::connection::with_client;
 use crate::declaration::{Declaration, DeclaredQueue};
 use crate::deletion::{Consent, Intent, deletes, message_count, of_queue};
 use crate::global_args::GlobalArgs;
+use crate::holds::{GroupArgs, ThrottleArgs, warn_of_remaining_holds};
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, print_stderr};
 use crate::record::{
@@ -44,7 +48,7 @@ const COLUMNS: [Column; 12] = [
     Text("DESCRIPTION"),
 ];
 /// The fields shown before a queue's other settings: its identity and its counts.
-const LEADING_FIELDS: [&str; 16] = [
+const LEADING_FIELDS: [&str; 19] = [
     "name",
     "description",
     "paused",
@@ -57,6 +61,9 @@ const LEADING_FIELDS: [&str; 16] = [
     "blocked",
     "dead_letter_pending",
     "waiting_keys",
+    "paused_groups",
+    "throttled_groups",
+    "paused_messages",
     "bytes",
     "consumers",
     "oldest_published_at",
@@ -85,16 +92,26 @@ pub enum QueueCommand {
     /// A change that deletes asks first on a terminal, and needs --yes elsewhere: a shorter --time-to-live or
     /// --outcome-retention, --discard-dead-letters, or drop-oldest with a limit below what the queue holds.
     Update(UpdateQueueArgs),
-    /// Stop delivery; the queue still accepts messages
+    /// Stop delivery of the whole queue, or of one kind or fairness key; the queue still accepts messages
     Pause {
         /// The queue
         name: String,
+        #[command(flatten)]
+        group: GroupArgs,
+        /// Resume the kind or key by itself after this long, 1s to 365days [default: never]
+        #[arg(long = "for", value_name = "DURATION", requires = "group", value_parser = duration,
+            allow_hyphen_values = true)]
+        duration: Option<Duration>,
     },
-    /// Resume delivery
+    /// Resume delivery of the whole queue, or of one kind or fairness key
     Resume {
         /// The queue
         name: String,
+        #[command(flatten)]
+        group: GroupArgs,
     },
+    /// Limit the rate of one kind or fairness key; the other messages pass them
+    Throttle(ThrottleArgs),
     /// Delete a queue and all its messages; on a terminal, ask first if it is not empty
     Delete {
         /// The queue
@@ -173,6 +190,7 @@ impl QueueCommand {
                 output.print_result(queue_text(&queue), &queue_json(&queue))?;
                 super::redrive::warn_if_dead_letters_wait(&queue);
                 warn_if_circuit_is_not_closed(&queue);
+                warn_of_remaining_holds(&client, &name).await;
                 Ok(())
             }
             Self::List { prefix } => {
@@ -183,15 +201,22 @@ impl QueueCommand {
             }
             Self::Watch(_) => Ok(()),
             Self::Update(args) => update(&client, args, &mut output).await,
-            Self::Pause { name } => {
+            Self::Throttle(args) => args.run(&client, &mut output).await,
+            Self::Pause { name, group, duration } if group.is_set() => {
+                group.pause(&client, name, duration, &mut output).await
+            }
+            Self::Resume { name, group } if group.is_set() => group.resume(&client, name, &mut output).await,
+            Self::Pause { name, .. } => {
                 let settings = proto::QueueSettings { paused: true, ..Default::default() };
                 let updated = Updated::by(&client, pause_request(&name, settings)).await?;
                 updated.print(&mut output, "is paused", "was already paused")
             }
-            Self::Resume { name } => {
+            Self::Resume { name, .. } => {
                 let updated =
                     Updated::by(&client, pause_request(&name, proto::QueueSettings::default())).await?;
-                updated.print(&mut output, "was resumed", "was not paused")
+                updated.print(&mut output, "was resumed", "was not paused")?;
+                warn_of_remaining_holds(&client, &name).await;
+                Ok(())
             }
             Self::Delete { name, consent } => {
                 confirm_deletion(&client, &name, &consent, message_count).await?;
@@ -396,6 +421,9 @@ fn queue_json(queue: &proto::Queue) -> Value {
         ),
         ("blocked", if stats.blocked == 0 { Value::Null } else { stats.blocked.into() }),
         ("waiting_keys", if stats.waiting_keys == 0 { Value::Null } else { stats.waiting_keys.into() }),
+        ("paused_groups", Some(stats.paused_groups).filter(|&count| count > 0).into()),
+        ("throttled_groups", Some(stats.throttled_groups).filter(|&count| count > 0).into()),
+        ("paused_messages", Some(stats.paused_messages).filter(|&count| count > 0).into()),
         ("circuit_state", circuit_state_name(&stats).into()),
         ("circuit_opened_at", format_timestamp(stats.circuit_opened_at).into()),
         ("bytes", stats.bytes.into()),
@@ -519,6 +547,7 @@ mod tests {
             discard_dead_letters: true,
             dead_letter_expired: true,
             rate_limit: Some(proto::RateLimit { messages: 10, period: duration(90), burst: 3 }),
+            rate_limit_per_key: Some(proto::RateLimit { messages: 2, period: duration(1), burst: 4 }),
             max_in_flight: 8,
             max_in_flight_per_key: 2,
             circuit_breaker: Some(proto::CircuitBreaker {
@@ -532,6 +561,9 @@ mod tests {
             dead_letter_pending: 1,
             blocked: 1,
             waiting_keys: 4,
+            paused_groups: 1,
+            throttled_groups: 1,
+            paused_messages: 1,
             circuit_state: proto::CircuitState::Open.into(),
             circuit_opened_at: at,
             oldest_published_at: at,
@@ -551,6 +583,10 @@ mod tests {
         assert_eq!(names, LEADING_FIELDS.into_iter().chain(settings).collect::<Vec<_>>());
         assert!(text.contains("retry_initial           1s\nretry_multiplier        2.0\n"), "{text}");
         assert!(text.contains("rate                    10/1m30s\nburst                   3\n"), "{text}");
-        assert_eq!(table_cells(&queue)[5..], ["1", "1", "4", "0", "0 B", "paused, circuit open", "work"]);
+        assert!(text.contains("rate_per_key            2/s\nburst_per_key           4"), "{text}");
+        assert_eq!(
+            table_cells(&queue)[5..],
+            ["1", "1", "4", "0", "0 B", "paused, partly paused, partly throttled, circuit open", "work"]
+        );
     }
 }

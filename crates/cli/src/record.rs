@@ -192,7 +192,13 @@ pub(super) fn queue_state(stats: &proto::QueueStats, is_paused: bool) -> String 
         proto::CircuitState::HalfOpen => Some("circuit half-open"),
         proto::CircuitState::TimedOut => Some("circuit timed out"),
     };
-    is_paused.then_some("paused").into_iter().chain(circuit).collect::<Vec<_>>().join(", ")
+    let states = [
+        is_paused.then_some("paused"),
+        (stats.paused_groups > 0).then_some("partly paused"),
+        (stats.throttled_groups > 0).then_some("partly throttled"),
+        circuit,
+    ];
+    states.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 /// Formats a grant the way the user types it.

@@ -8,8 +8,9 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use bbq_client::{Client, Error, MessageSelector, proto};
+use bytes::Bytes;
 use clap::Args;
 use serde_json::json;
 
@@ -17,6 +18,7 @@ use crate::argument::integer;
 use crate::connection::with_client;
 use crate::failures::{peek_first, warn_of_hidden_dead_letters};
 use crate::global_args::GlobalArgs;
+use crate::input::{STANDARD_INPUT, read_standard_input};
 use crate::numbers;
 use crate::output::{Output, print_stderr};
 use crate::record::{count_with_noun, count_with_verb};
@@ -38,6 +40,12 @@ pub struct Redrive {
     /// The destination [default: each message's source queue]
     #[arg(long, value_name = "QUEUE", default_value = "", hide_default_value = true)]
     target: String,
+    /// Retry one dead letter with this body instead of its own; - reads the body from standard input. Select the dead
+    /// letter by --id or by its number
+    #[arg(long, value_name = "BODY", conflicts_with_all = ["failed", "count"], allow_hyphen_values = true)]
+    body: Option<String>,
+    #[arg(skip)]
+    new_body: Option<Bytes>,
 }
 
 /// The queue that the messages of one scan were moved out of.
@@ -50,8 +58,17 @@ enum Origin {
 }
 
 impl Redrive {
-    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+    pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
         let mut selector = self.selector.to_proto()?;
+        if let Some(body) = self.body.take() {
+            ensure!(
+                selector.sequences.len() == 1 || selector.sequences.is_empty() && !selector.id.is_empty(),
+                "--body corrects one dead letter; select it by --id or by one number"
+            );
+            self.new_body =
+                Some(if body == STANDARD_INPUT { read_standard_input().await? } else { body.into() });
+            self.count = Some(1);
+        }
         with_client(global, async |client| {
             if selector.failed {
                 warn_of_hidden_dead_letters(&client, &self.queue).await;
@@ -68,7 +85,13 @@ impl Redrive {
             if names_source && !matches!(moved, Ok(1..)) {
                 self.check_former_dead_letter_queue(&client).await?;
             }
-            moved.map(drop)
+            let is_corrected = moved? > 0 || self.new_body.is_none();
+            ensure!(
+                is_corrected,
+                "no dead letter matches, so none was corrected; `bbq failures {}` lists them",
+                self.queue
+            );
+            Ok(())
         })
         .await
     }
@@ -167,7 +190,11 @@ impl Redrive {
 
     /// The redrive that remains after `moved` messages.
     fn action(&self, moved: u64) -> Action {
-        Action::Redrive { target: self.target.clone(), count: self.count.map(|count| count - moved) }
+        Action::Redrive {
+            target: self.target.clone(),
+            count: self.count.map(|count| count - moved),
+            body: self.new_body.clone(),
+        }
     }
 
     /// Prints the result of one scan, and fails if a listed message was not found.

@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, bail};
 use bbq_client::proto::{self, MessageSelector, SkipReason};
 use bbq_client::{Client, Error, PageRequest};
 use bbq_types::QueueName;
+use bytes::Bytes;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
@@ -182,7 +183,7 @@ pub(super) async fn may_match(client: &Client, queue: &str, selector: MessageSel
 pub(super) enum Action {
     Delete,
     Promote,
-    Redrive { target: String, count: Option<u64> },
+    Redrive { target: String, count: Option<u64>, body: Option<Bytes> },
 }
 
 /// The sum of an action's pages.
@@ -254,11 +255,17 @@ impl Action {
                 totals.add(page.promoted, &page.missing, &page.skipped);
                 Ok(page.next_page_token)
             }
-            Self::Redrive { target, count } => {
+            Self::Redrive { target, count, body } => {
                 let target_queue = target.clone();
                 let max_messages = count.map_or(0, |count| count - totals.affected());
-                let request =
-                    proto::RedriveMessagesRequest { queue, selector, page_token, target_queue, max_messages };
+                let request = proto::RedriveMessagesRequest {
+                    queue,
+                    selector,
+                    page_token,
+                    target_queue,
+                    max_messages,
+                    body: body.clone(),
+                };
                 let page = client.redrive_messages(request).await?;
                 totals.add(page.moved, &page.missing, &page.skipped);
                 totals.promoted += page.promoted;

@@ -116,6 +116,15 @@ pub(super) struct SettingsArgs {
         allow_negative_numbers = true)]
     #[serde(deserialize_with = "field::burst")]
     burst: Option<u32>,
+    /// Deliver each fairness key at most this fast, such as 10/s; none for no limit [default: none]
+    #[arg(long, value_name = "COUNT/PERIOD", value_parser = rate, allow_hyphen_values = true)]
+    #[serde(deserialize_with = "field::rate")]
+    rate_per_key: Option<Switch<Rate>>,
+    /// How many messages of one key that rate lets through at once after an idle time [default: 1]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=RATE_MAX),
+        allow_negative_numbers = true)]
+    #[serde(deserialize_with = "field::burst")]
+    burst_per_key: Option<u32>,
     /// The maximum number of leased messages across all consumers; 0 for no limit [default: no limit]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(0..=u32::MAX.into()),
         allow_negative_numbers = true)]
@@ -177,6 +186,18 @@ enum OverflowFlag {
     DropOldest,
 }
 
+/// A rate limit from its two flags. Its `messages` is 0 if only the burst is given.
+fn rate_limit(rate: Option<Switch<Rate>>, burst: Option<u32>) -> Result<Option<proto::RateLimit>> {
+    Ok(match (rate, burst) {
+        (Some(Switch::Off), Some(_)) => bail!("a rate of none has no burst; leave out the burst"),
+        (Some(Switch::Off) | None, None) => None,
+        (Some(Switch::On(rate)), burst) => {
+            Some(proto::RateLimit::new(rate.messages, rate.period).with_burst(burst.unwrap_or_default()))
+        }
+        (None, Some(burst)) => Some(proto::RateLimit { burst, ..Default::default() }),
+    })
+}
+
 impl SettingsArgs {
     fn has_backoff(&self) -> bool {
         self.retry_initial.is_some() || self.retry_multiplier.is_some() || self.retry_max.is_some()
@@ -184,19 +205,6 @@ impl SettingsArgs {
 
     fn has_breaker_times(&self) -> bool {
         self.max_probe_interval.is_some() || self.max_open.is_some()
-    }
-
-    /// The rate limit. Its `messages` is 0 if only the burst is given.
-    fn rate_limit(&self) -> Result<Option<proto::RateLimit>> {
-        let burst = self.burst.unwrap_or_default();
-        Ok(match (self.rate, self.burst) {
-            (Some(Switch::Off), Some(_)) => bail!("a rate of none has no burst; leave out the burst"),
-            (Some(Switch::Off) | None, None) => None,
-            (Some(Switch::On(rate)), _) => {
-                Some(proto::RateLimit::new(rate.messages, rate.period).with_burst(burst))
-            }
-            (None, Some(_)) => Some(proto::RateLimit { burst, ..Default::default() }),
-        })
     }
 
     /// The circuit breaker. Its `failures` is 0 if only its times are given.
@@ -248,6 +256,8 @@ impl SettingsArgs {
             outcome_retention,
             rate,
             burst,
+            rate_per_key,
+            burst_per_key,
             max_in_flight,
             max_in_flight_per_key,
             circuit_breaker,
@@ -285,6 +295,7 @@ impl SettingsArgs {
             ),
             ("outcome_retention", outcome_retention.is_some()),
             ("max_in_flight", max_in_flight.is_some()),
+            ("rate_limit_per_key", rate_per_key.is_some() || burst_per_key.is_some()),
         ];
         given.into_iter().filter(|&(_, given)| given).map(|(name, _)| name.to_owned()).collect()
     }
@@ -294,7 +305,8 @@ impl TryFrom<SettingsArgs> for proto::QueueSettings {
     type Error = anyhow::Error;
 
     fn try_from(settings: SettingsArgs) -> Result<Self> {
-        let rate_limit = settings.rate_limit()?;
+        let rate_limit_per_key = rate_limit(settings.rate_per_key, settings.burst_per_key)?;
+        let rate_limit = rate_limit(settings.rate, settings.burst)?;
         let circuit_breaker = settings.breaker()?;
         let ordering = match settings.ordering {
             None => proto::Ordering::Unspecified,
@@ -345,6 +357,7 @@ impl TryFrom<SettingsArgs> for proto::QueueSettings {
             discard_dead_letters: settings.discard_dead_letters.unwrap_or_default(),
             dead_letter_expired: settings.dead_letter_expired.unwrap_or_default(),
             rate_limit,
+            rate_limit_per_key,
             max_in_flight: settings.max_in_flight.unwrap_or_default(),
             max_in_flight_per_key: settings.max_in_flight_per_key.unwrap_or_default(),
             circuit_breaker,
@@ -357,6 +370,11 @@ pub(super) fn check_complete(settings: &proto::QueueSettings) -> Result<()> {
     if settings.rate_limit.is_some_and(|limit| limit.messages == 0) {
         bail!("a burst needs a rate; add one, such as --rate 5/s (in a file: rate = \"5/s\")");
     }
+    if settings.rate_limit_per_key.is_some_and(|limit| limit.messages == 0) {
+        bail!(
+            "a burst per key needs a rate; add one, such as --rate-per-key 5/s (in a file: rate_per_key = \"5/s\")"
+        );
+    }
     if settings.circuit_breaker.is_some_and(|breaker| breaker.failures == 0) {
         bail!(
             "a probe interval or an open time needs a circuit breaker; add one, such as \
@@ -368,7 +386,10 @@ pub(super) fn check_complete(settings: &proto::QueueSettings) -> Result<()> {
 
 /// Whether `settings` has one that consists of several flags, so that an update needs [`merge_parts`].
 pub(super) fn has_parts(settings: &proto::QueueSettings) -> bool {
-    settings.retry_backoff.is_some() || settings.rate_limit.is_some() || settings.circuit_breaker.is_some()
+    settings.retry_backoff.is_some()
+        || settings.rate_limit.is_some()
+        || settings.rate_limit_per_key.is_some()
+        || settings.circuit_breaker.is_some()
 }
 
 /// Fills the unset parts of `desired`'s backoff, rate limit and circuit breaker from `existing`, because the
@@ -376,7 +397,11 @@ pub(super) fn has_parts(settings: &proto::QueueSettings) -> bool {
 pub(super) fn merge_parts(desired: &mut proto::QueueSettings, existing: &proto::QueueSettings) {
     let or = |given: u32, current: u32| if given == 0 { current } else { given };
     merge_backoff(desired, existing);
-    if let (Some(desired), Some(existing)) = (&mut desired.rate_limit, existing.rate_limit) {
+    for rates in [
+        (&mut desired.rate_limit, existing.rate_limit),
+        (&mut desired.rate_limit_per_key, existing.rate_limit_per_key),
+    ] {
+        let (Some(desired), Some(existing)) = rates else { continue };
         desired.messages = or(desired.messages, existing.messages);
         desired.period = desired.period.or(existing.period);
         desired.burst = or(desired.burst, existing.burst);
@@ -442,6 +467,7 @@ pub(super) fn with_defaults(mut settings: proto::QueueSettings) -> proto::QueueS
     let default_parts = proto::QueueSettings {
         retry_backoff: Some(backoff),
         rate_limit: Some(proto::RateLimit::default().with_burst(1)),
+        rate_limit_per_key: Some(proto::RateLimit::default().with_burst(1)),
         circuit_breaker: Some(breaker.with_max_open(MAX_OPEN_DEFAULT)),
         ..Default::default()
     };
@@ -463,13 +489,6 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> Map<String, Valu
         let max = format_proto_duration(backoff.max);
         let multiplier = if backoff.multiplier == 0.0 { Value::Null } else { backoff.multiplier.into() };
         json_object([("initial", initial.into()), ("multiplier", multiplier), ("max", max.into())])
-    });
-    let rate_limit = settings.rate_limit.map(|limit| {
-        json_object([
-            ("messages", limit.messages.into()),
-            ("period", format_proto_duration(limit.period).into()),
-            ("burst", count(limit.burst.into())),
-        ])
     });
     let circuit_breaker = settings.circuit_breaker.map(|breaker| {
         json_object([
@@ -498,12 +517,32 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> Map<String, Valu
         ("delay", format_proto_duration(settings.delay).into()),
         ("discard_dead_letters", flag(settings.discard_dead_letters)),
         ("dead_letter_expired", flag(settings.dead_letter_expired)),
-        ("rate_limit", rate_limit.into()),
+        ("rate_limit", settings.rate_limit.map(rate_json).into()),
         ("max_in_flight_per_key", count(settings.max_in_flight_per_key.into())),
         ("circuit_breaker", circuit_breaker.into()),
         ("outcome_retention", format_proto_duration(settings.outcome_retention).into()),
         ("max_in_flight", count(settings.max_in_flight.into())),
+        ("rate_limit_per_key", settings.rate_limit_per_key.map(rate_json).into()),
     ])
+}
+
+pub(super) fn rate_json(limit: proto::RateLimit) -> Map<String, Value> {
+    json_object([
+        ("messages", limit.messages.into()),
+        ("period", format_proto_duration(limit.period).into()),
+        ("burst", Some(limit.burst).filter(|&burst| burst > 0).into()),
+    ])
+}
+
+/// Formats a rate as the user types it, such as `5/s`.
+pub(super) fn format_rate(limit: proto::RateLimit) -> String {
+    join_rate(limit.messages, &format_proto_duration(limit.period).unwrap_or_default())
+}
+
+fn join_rate(messages: impl std::fmt::Display, period: &str) -> String {
+    let period = period.replace(' ', "");
+    let is_one_unit = matches!(period.as_str(), "1s" | "1m" | "1h" | "1day");
+    format!("{messages}/{}", if is_one_unit { &period[1..] } else { period.as_str() })
 }
 
 /// The flags of the setting `name`, with `_` instead of `-`.
@@ -511,6 +550,7 @@ pub(super) fn flag_names(name: &'static str) -> Vec<&'static str> {
     match name {
         "retry_backoff" => vec!["retry_initial", "retry_multiplier", "retry_max"],
         "rate_limit" => vec!["rate", "burst"],
+        "rate_limit_per_key" => vec!["rate_per_key", "burst_per_key"],
         "circuit_breaker" => vec!["circuit_breaker", "max_probe_interval", "max_open"],
         name => vec![name],
     }
@@ -522,13 +562,12 @@ pub(super) fn parts_as_flags(name: &str, mut parts: Map<String, Value>) -> Map<S
         "retry_backoff" => {
             return parts.into_iter().map(|(part, value)| (format!("retry_{part}"), value)).collect();
         }
-        "rate_limit" => {
+        "rate_limit" | "rate_limit_per_key" => {
             if let (Some(messages), Some(period)) = (parts.remove("messages"), parts.remove("period")) {
-                let period = unquoted(&period).replace(' ', "");
-                let is_one_unit = matches!(period.as_str(), "1s" | "1m" | "1h" | "1day");
-                let period = if is_one_unit { &period[1..] } else { period.as_str() };
-                parts.insert("rate".to_owned(), format!("{messages}/{period}").into());
+                parts.insert("rate".to_owned(), join_rate(messages, &unquoted(&period)).into());
             }
+            let suffix = name.trim_start_matches("rate_limit");
+            return parts.into_iter().map(|(part, value)| (format!("{part}{suffix}"), value)).collect();
         }
         "circuit_breaker" => {
             let failures = parts.remove("failures");

@@ -47,7 +47,7 @@ pub enum TokenCall {
 pub struct CreateTokenArgs {
     /// The name of the token
     name: String,
-    /// A permission: admin, or publish, consume or manage, optionally limited to queues by `:NAME` or
+    /// A permission: admin, or publish, consume, read or manage, optionally limited to queues by `:NAME` or
     /// `:PREFIX*`; may be repeated
     #[arg(long = "grant", value_name = "GRANT", value_parser = grant, required_unless_present = "sqs")]
     grants: Vec<proto::Grant>,

@@ -6,9 +6,9 @@ use bbq_types::{DeliveryState, DeliveryStatus, QueueId};
 
 use crate::engine::Engine;
 use crate::memory::{
-    BLOCKED_BYTES, DELAYED_RUN_BYTES, FAILED_CONSUMER_BYTES, Footprint, INDEX_ROOTS_BYTES, LANE_BYTES,
-    LEASE_OWNER_BYTES, PAGE_RECORD_BYTES, PAGE_ROOTS_BYTES, SCHEDULED_BYTES, SHORT_TEXT_BYTES, StateMemory,
-    TOMBSTONE_BYTES, TRACKED_BYTES, queue_bytes,
+    BLOCKED_BYTES, DELAYED_RUN_BYTES, ERROR_NOTE_BYTES, FAILED_CONSUMER_BYTES, Footprint, INDEX_ROOTS_BYTES,
+    LANE_BYTES, LEASE_OWNER_BYTES, PAGE_RECORD_BYTES, PAGE_ROOTS_BYTES, SCHEDULED_BYTES, SHORT_TEXT_BYTES,
+    StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, queue_bytes,
 };
 use crate::outcome::Effects;
 use crate::queue::Queue;
@@ -21,6 +21,7 @@ impl Queue {
         let failure = state.last_failure().map_or(0, |failure| {
             FAILED_CONSUMER_BYTES + failure.consumer.name.len() as u64 + excess(&failure.error)
         });
+        let failure = failure + state.notes().map_or(0, |notes| notes.bytes(ERROR_NOTE_BYTES) as u64);
         let reason = if let DeliveryStatus::Dead { reason } = &state.status { excess(reason) } else { 0 };
         if self.is_pageable(state) {
             let base =
@@ -41,15 +42,17 @@ impl Queue {
         let index_roots = if self.tracked_count() > 0 { INDEX_ROOTS_BYTES } else { 0 };
         let pages = self.page_count() as u64;
         self.tracked_footprint.plus(Footprint {
-            queue: queue_bytes(self.record()) + index_roots + self.key_lane_count() as u64 * LANE_BYTES,
-
+            queue: queue_bytes(self.record())
+                + index_roots
+                + self.key_lane_count() as u64 * LANE_BYTES
+                + self.holds_bytes(),
             pageable: 0,
             pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },
             retry_page_count: self.paged().pages_with_receipts,
             delayed_runs: self.record().delayed_runs.len() as u64 * DELAYED_RUN_BYTES,
             leased: 0,
             tombstones: self.deleted_count() as u64 * TOMBSTONE_BYTES,
-            look_ahead: self.blocked_count() * BLOCKED_BYTES,
+            look_ahead: self.blocked_count() * BLOCKED_BYTES + self.rates_bytes(),
         })
     }
 }

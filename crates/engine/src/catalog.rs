@@ -164,7 +164,10 @@ impl Engine {
         let new = settings.dead_letter_queue.clone();
         self.update_dead_letter_index(id, old, new);
         let now = self.record.now;
-        self.queues.entry(id).and_modify(|queue| queue.set_settings(settings, now));
+        self.change_holds(id, |queue| {
+            queue.set_settings(settings, now);
+            queue.prune_holds(now)
+        });
         self.end_queue_delay(id, effects, |queue| queue.apply_new_delay(now));
 
         self.dirty_queues.insert(id);
@@ -187,6 +190,10 @@ impl Engine {
         if !queue.record().labels.is_empty() {
             self.opaque_rows.mark_dirty(RowKey::labels(id));
         }
+        for row in queue.hold_rows() {
+            self.opaque_rows.mark_dirty(RowKey::of_holds(id, row));
+        }
+        self.held_queues.remove(&id);
         self.footprint = self.footprint.minus(queue.counted_footprint);
         self.leased_suspects.remove_queue(id);
         self.withdrawn.remove_queue(id);

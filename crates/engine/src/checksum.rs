@@ -1,6 +1,6 @@
 //! A checksum of the logical state, by which replicas compare themselves.
 //!
-//! It covers facts that users can see: each queue's settings, labels, counts and next sequence, the state of its
+//! It covers facts that users can see: each queue's settings, labels, holds, counts and next sequence, the state of its
 //! tracked messages, the topics, and the opaque rows. It does not cover bodies or the index of ids, which the engine
 //! does not hold.
 //!
@@ -80,6 +80,14 @@ fn add_queue_facts(queue: &Queue, facts: &mut Facts) {
         facts.add_number(untracked.messages);
     }
     facts.add_number(queue.fingerprint_sum());
+    // No queue has holds below version 24, and a queue without any adds nothing.
+    for (name, hold) in queue.holds() {
+        facts.add_number(name.0.get());
+        facts.add_bytes(&hold.to_row());
+    }
+    if queue.arrival_count() > 0 {
+        facts.add_number(queue.arrival_count() as u64);
+    }
 }
 
 /// XXH3 with 64 bits.

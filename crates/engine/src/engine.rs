@@ -44,6 +44,8 @@ pub struct Engine {
     pub(crate) topics: Topics,
     pub(crate) producers: Producers,
     pub(crate) opaque_rows: OpaqueRows,
+    /// The queues that have holds, or the state of rates.
+    pub(crate) held_queues: BTreeSet<QueueId>,
     /// The queues whose record changed since the last [`Self::take_dirty`].
     pub(crate) dirty_queues: BTreeSet<QueueId>,
     pub(crate) withdrawn: Withdrawn,
@@ -287,6 +289,7 @@ impl Engine {
             Command::Lease { queue, terms, candidates } => {
                 self.grant_leases(queue, &terms, &candidates, effects)
             }
+            Command::ChargeRates { queue, groups } => self.charge_rates(queue, &groups),
             Command::Ack { queue, lease_refs } => self.ack(queue, &lease_refs, effects),
             Command::Nack { queue, lease_refs, retry, reason } => {
                 self.nack(queue, &lease_refs, retry, &reason, effects)
@@ -310,6 +313,7 @@ impl Engine {
             Command::Move { queue, kind, messages } => self.move_messages(queue, kind, messages, effects),
             Command::Topic(command) => self.change_topic(command, now),
             Command::ChangeRows(changes) => self.change_rows(changes),
+            Command::SetHold { queue, name, hold } => self.set_hold(queue, name, hold),
         }
     }
 
@@ -388,6 +392,8 @@ impl Engine {
                 lease_owners.insert(lease, id, sequence);
             }
         }
+        let held = self.queues.iter().filter(|(_, queue)| queue.hold_rows().next().is_some());
+        assert_eq!(self.held_queues, held.map(|(&id, _)| id).collect(), "the index of holds is out of date");
         self.topics.verify(&self.queues);
         self.verify_memory();
         self.producers.verify();
@@ -428,7 +434,7 @@ impl Engine {
         self
     }
 
-    /// The rows of a kind. Empty for labels, which are in [`QueueRecord`](bbq_types::QueueRecord).
+    /// The rows of a kind. Empty for labels, holds and rates, which are in their [`Queue`].
     #[must_use]
     pub fn rows(&self, kind: RowKind) -> &RowTable {
         self.opaque_rows.rows(kind)
@@ -451,18 +457,27 @@ impl Engine {
     /// Moves the rows that changed since the last call into `records`.
     pub(super) fn take_dirty_rows(&mut self, records: &mut DirtyRecords) {
         for key in self.opaque_rows.take_dirty() {
-            let value = match key.labelled_queue() {
-                Some(id) => self.queues.get(&id).and_then(|queue| queue.record().labels.to_row()),
-                None => self.rows(key.kind).get(&key.name).cloned(),
+            let value = if let Some(id) = key.labelled_queue() {
+                self.queues.get(&id).and_then(|queue| queue.record().labels.to_row())
+            } else if let Some((id, row)) = key.hold_row() {
+                self.queues.get(&id).and_then(|queue| queue.hold_row(row)).map(Bytes::from)
+            } else {
+                self.rows(key.kind).get(&key.name).cloned()
             };
             records.opaque_rows.insert(key, value);
         }
     }
 
     fn write_row(&mut self, change: RowChange) {
-        match change.key.labelled_queue() {
-            Some(id) => self.set_labels(id, change.value.as_deref()),
-            None => self.opaque_rows.apply(change),
+        if let Some(id) = change.key.labelled_queue() {
+            self.set_labels(id, change.value.as_deref());
+        } else if let Some((id, row)) = change.key.hold_row() {
+            self.change_holds(id, |queue| {
+                queue.restore_hold_row(row, change.value.as_deref());
+                Vec::new()
+            });
+        } else {
+            self.opaque_rows.apply(change);
         }
     }
 

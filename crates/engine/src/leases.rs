@@ -12,9 +12,10 @@ use std::cmp::{Ordering, Reverse};
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, Change, DeliveryState, DeliveryStatus, Epoch, History, LEASE_DEFAULT, Lane, LaneKind,
-    LapsedLease, Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Millis, OnExpiry,
-    OutcomeKind, QueueId, QueueSettings, Receipt, ReceiptFailure, Retry, Sequence, SubQueue, Timestamp,
+    Attempt, Change, DeliveryState, DeliveryStatus, Epoch, ErrorNotes, History, LEASE_DEFAULT, Lane,
+    LaneKind, LapsedLease, Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Millis,
+    OnExpiry, OutcomeKind, QueueId, QueueSettings, Receipt, ReceiptFailure, Retry, Sequence, SubQueue,
+    Timestamp,
 };
 
 use crate::engine::Engine;
@@ -281,6 +282,7 @@ impl Engine {
                 crashes: crashes_before,
                 is_retry: last_failure.is_some(),
                 last_failure,
+                notes: old.notes().cloned().map(Box::new),
                 ..History::default()
             }
             .into_shared(),
@@ -559,7 +561,8 @@ fn start_attempt(
     let epoch = lease.epoch;
     let status = DeliveryStatus::Leased(lease);
     queue.end_turn_of(lane);
-    let history = History { lapsed: None, inherited_rank: None, ..history }.into_shared();
+    let notes = history.notes.take().and_then(|notes| ErrorNotes { unhandled: None, ..*notes }.into_boxed());
+    let history = History { lapsed: None, inherited_rank: None, notes, ..history }.into_shared();
     Some(DeliveryState {
         attempt,
         uncounted,

@@ -23,6 +23,7 @@ mod catalog;
 mod checksum;
 mod engine;
 mod fingerprint;
+mod holds;
 mod ids;
 mod index;
 mod leases;
@@ -44,8 +45,9 @@ pub use checksum::Checksum;
 pub use engine::{Engine, Garbage};
 pub use index::{CrashScope, LeasedSuspects};
 pub use memory::{
-    BLOCKED_BYTES, DELAYED_RUN_BYTES, Footprint, PAGE_RECORD_BYTES, SCHEDULED_BYTES, SHORT_TEXT_BYTES,
-    StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max, queue_bytes, topic_bytes,
+    BLOCKED_BYTES, DELAYED_RUN_BYTES, Footprint, HOLD_BYTES, PAGE_RECORD_BYTES, RATE_KEY_BYTES,
+    SCHEDULED_BYTES, SHORT_TEXT_BYTES, StateMemory, TOMBSTONE_BYTES, TRACKED_BYTES, binding_bytes_max,
+    queue_bytes, topic_bytes,
 };
 pub use outcome::{
     Cancelled, Created, Effects, EndedLease, FailedAttempt, FailureKind, GrantedLease, LeaseEnd, Outcome,

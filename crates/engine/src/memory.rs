@@ -28,6 +28,13 @@ pub(super) const FAILED_CONSUMER_BYTES: u64 = 128;
 pub const BLOCKED_BYTES: u64 = 128;
 /// A lane, without its messages and pages.
 pub(super) const LANE_BYTES: u64 = 512;
+/// A hold on a kind or a key, with the text of that.
+pub const HOLD_BYTES: u64 = 640;
+/// The state of one group's rate, and a bucket of such states.
+pub const RATE_KEY_BYTES: u64 = 32;
+pub(super) const RATE_BUCKET_BYTES: u64 = 96;
+/// One of a message's [`ErrorNotes`](bbq_types::ErrorNotes), without its text.
+pub(super) const ERROR_NOTE_BYTES: usize = 48;
 /// The record of a message that was deleted while untracked.
 pub const TOMBSTONE_BYTES: u64 = 48;
 /// The record of a page, which stands for up to 512 messages.
@@ -63,7 +70,7 @@ pub struct Footprint {
     /// Leased messages, with the error texts of their earlier attempts.
     pub leased: u64,
     /// Waiting messages that cannot be paged out: those that are blocked behind their ordering key, and
-    /// the retries of ordered queues.
+    /// the retries of ordered queues. Also the state of the rates of kinds and keys.
     pub look_ahead: u64,
     pub tombstones: u64,
 }

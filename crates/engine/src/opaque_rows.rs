@@ -1,8 +1,8 @@
 //! The opaque rows, such as access tokens and cron schedules. The engine keeps them so that they are logged,
 //! replicated and checkpointed like all other state. Their features validate a change before it is logged.
 //!
-//! The rows of each kind are in a table. Only labels are not: they are kept in their queue's record, so that
-//! they count towards the queue's memory and end with it.
+//! The rows of each kind are in a table. Only labels, holds and rates are not: they are kept in their queue, so
+//! that they count towards the queue's memory and end with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};

@@ -200,6 +200,8 @@ pub enum FailureKind {
     Timeout,
     /// Its consumer disconnected and did not return.
     Crash,
+    /// No failure of the message: its consumer has put it back for another one, with a reason.
+    Unhandled,
 }
 
 /// The side effects of commands.

@@ -466,11 +466,12 @@ impl Engine {
     /// Whether [`Command::Prune`](bbq_types::Command::Prune) has anything to remove at `now`.
     #[must_use]
     pub fn needs_pruning(&self, now: Timestamp) -> bool {
-        self.producers.has_expired(now)
+        self.producers.has_expired(now) || self.has_stale_holds(now)
     }
 
     pub(super) fn prune(&mut self, limit: u32) -> Outcome {
         self.producers.prune(self.record.now, usize::try_from(limit).unwrap_or(usize::MAX));
+        self.prune_holds();
         Outcome::Pruned
     }
 }

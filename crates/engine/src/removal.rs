@@ -13,15 +13,24 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, DelayCause, DeliveryState, DeliveryStatus, IdClaim, IdHolder, Location, MessageRef, MoveEntry,
-    MoveKind, MoveTarget, OrderingKey, OutcomeKind, Priority, QueueId, REASON_DISK_DAMAGE,
-    REASON_TIME_TO_LIVE, Sequence, SubQueue, TakenIds, Timestamp,
+    Change, DelayCause, DeliveryState, DeliveryStatus, FairnessKey, HOLDS_SINCE, IdClaim, IdHolder, Location,
+    MessageRef, MoveEntry, MoveKind, MoveTarget, OrderingKey, OutcomeKind, Priority, QueueId,
+    REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE, Sequence, SubQueue, TakenIds, Timestamp,
 };
 
 use crate::engine::Engine;
 use crate::outcome::{Effects, LeaseEnd, Outcome, SettledMessage};
-use crate::publish::{KeyLanes, initial_state};
+use crate::publish::initial_state;
 use crate::queue::{Arrival, OpenedLanes, Queue};
+
+/// Where a moved message waits in its target.
+#[derive(Clone, Copy)]
+enum TargetLane {
+    Common,
+    /// As if it had been published.
+    OfKey,
+    Redrive,
+}
 
 impl Engine {
     pub(super) fn delete_messages(
@@ -100,9 +109,25 @@ impl Engine {
             let state = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence));
             if state.is_some_and(|state| matches!(state.status, DeliveryStatus::Delayed { .. })) {
                 messages += self.fire_timer(id, sequence, effects);
+                self.move_retry_to_redrive_lane(id, sequence, effects);
             }
         }
         Outcome::Requeued { messages }
+    }
+
+    /// Whether a queue keeps the messages that an operator retries apart, so that they take turns with new work.
+    fn has_redrive_lanes(&self, id: QueueId) -> bool {
+        self.version() >= HOLDS_SINCE && self.queues.get(&id).is_some_and(Queue::has_key_lanes)
+    }
+
+    fn move_retry_to_redrive_lane(&mut self, id: QueueId, sequence: Sequence, effects: &mut Effects) {
+        let retry = self.delivery_state(id, sequence).filter(|state| state.is_retry() && !state.is_suspect());
+        if self.has_redrive_lanes(id)
+            && let Some(state) = retry.cloned()
+        {
+            let lane_key = Some(FairnessKey::redrive_lane(state.lane_key));
+            self.set_delivery_state(id, sequence, DeliveryState { lane_key, ..state }, effects);
+        }
     }
 
     pub(super) fn reschedule(
@@ -358,6 +383,7 @@ impl Engine {
             return Outcome::NoQueue;
         }
         self.dirty_queues.insert(id);
+        let holds_dead_letters = self.queues.get(&id).is_some_and(|queue| self.is_dead_letter_queue(queue));
         let mut moved = 0;
         for MoveEntry { sequence, size, priority, key, target } in messages {
             let message = MessageRef { sequence, size, priority };
@@ -379,12 +405,18 @@ impl Engine {
                 }
                 _ => None,
             });
-            if let Some(sub_queue) = self.take_for_move(id, kind, message, effects) {
+            let is_dead_letter = holds_dead_letters || state.is_some_and(DeliveryState::is_dead);
+            let lane = match kind {
                 // A dead-letter queue is rarely consumed, so lanes would only cost memory there.
-                let key_lanes = if kind == MoveKind::Dead { KeyLanes::Avoid } else { KeyLanes::Use };
+                MoveKind::Dead => TargetLane::Common,
+                MoveKind::Selected if is_dead_letter && self.has_redrive_lanes(target.queue) => {
+                    TargetLane::Redrive
+                }
+                MoveKind::Selected | MoveKind::Ready | MoveKind::Expired => TargetLane::OfKey,
+            };
+            if let Some(sub_queue) = self.take_for_move(id, kind, message, effects) {
                 let claim = target.content.envelope().and_then(|envelope| Some(envelope.id?.claim));
-                let location =
-                    self.store_moved(target, sub_queue.priority(), scheduled_for, key_lanes, effects);
+                let location = self.store_moved(target, sub_queue.priority(), scheduled_for, lane, effects);
                 if claim == Some(IdClaim::DeadLetter)
                     && let Some(location) = location
                 {
@@ -442,7 +474,7 @@ impl Engine {
         MoveTarget { queue: id, content }: MoveTarget,
         priority: Priority,
         scheduled_for: Option<Timestamp>,
-        key_lanes: KeyLanes,
+        lane: TargetLane,
         effects: &mut Effects,
     ) -> Option<Location> {
         let now = self.record.now;
@@ -450,12 +482,15 @@ impl Engine {
         let queue = self.queues.get_mut(&id)?;
         let scheduled_for = if queue.is_ordered() { None } else { scheduled_for };
         let ready_at = now.after(queue.settings().delay).max(scheduled_for.unwrap_or(now));
-        let key =
-            if key_lanes == KeyLanes::Use && queue.has_key_lanes() { content.fairness_key() } else { None };
-        let lane_key = key.and_then(|key| {
-            let arrival = Arrival { priority, key, wait: ready_at.since(now) };
-            queue.choose_lane(version, arrival, &mut OpenedLanes::default())
-        });
+        let key = content.fairness_key().filter(|_| queue.has_key_lanes());
+        let lane_key = match (lane, key) {
+            (TargetLane::Redrive, key) => Some(FairnessKey::redrive_lane(key)),
+            (TargetLane::OfKey, Some(key)) => {
+                let arrival = Arrival { priority, key, wait: ready_at.since(now) };
+                queue.choose_lane(version, arrival, &mut OpenedLanes::default())
+            }
+            (TargetLane::OfKey | TargetLane::Common, _) => None,
+        };
         let is_tracked = lane_key.is_some() || scheduled_for.is_some();
         let state = is_tracked.then(|| initial_state(&content, priority, lane_key, ready_at, now));
         let sub_queue = state.as_ref().map_or_else(|| queue.sub_queue_for(priority), |state| state.sub_queue);

@@ -13,9 +13,9 @@
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, DeliveryState, DeliveryStatus, Failure, FailureCost, History, LapsedLease, Lease, LeaseOwner,
-    Millis, OnExpiry, OutcomeKind, QueueId, QueueSettings, REASON_MAX_ATTEMPTS, REASON_NACK, Retry, Sequence,
-    Timestamp,
+    Attempt, DeliveryState, DeliveryStatus, ERROR_NOTES_SINCE, ErrorNotes, Failure, FailureCost, History,
+    LapsedLease, Lease, LeaseOwner, Millis, OnExpiry, OutcomeKind, QueueId, QueueSettings,
+    REASON_MAX_ATTEMPTS, REASON_NACK, Retry, Sequence, Timestamp, Unhandled,
 };
 
 use crate::engine::Engine;
@@ -180,9 +180,28 @@ impl Engine {
             effects.failures.push(FailedAttempt { queue: id, sequence, kind, failure: failure.clone() });
             failure
         });
+        let notes = if version >= ERROR_NOTES_SINCE {
+            notes_after(cause, &old, lease, failure.as_ref(), now)
+        } else {
+            None
+        };
+        if let Some(Unhandled { reason, .. }) = notes.as_ref().and_then(|notes| notes.unhandled.as_ref()) {
+            let failure = Failure {
+                error: Arc::clone(reason),
+                consumer: Arc::clone(&lease.consumer),
+                started_at: lease.granted_at,
+                at: now,
+            };
+            effects.failures.push(FailedAttempt {
+                queue: id,
+                sequence,
+                kind: FailureKind::Unhandled,
+                failure,
+            });
+        }
         let seed = backoff_seed(id, sequence);
         let mut state = state_after(
-            Ending { cause, was_counted, wait_min, failure },
+            Ending { cause, was_counted, wait_min, failure, notes },
             &old,
             lease,
             queue.settings(),
@@ -343,11 +362,33 @@ struct Ending<'a> {
     wait_min: Millis,
     /// `None` if the attempt did not fail.
     failure: Option<Failure>,
+    notes: Option<Box<ErrorNotes>>,
+}
+
+/// The notes of a message after its `lease` has ended with `failure`, or without one.
+fn notes_after(
+    cause: RequeueCause<'_>,
+    old: &DeliveryState,
+    lease: &Lease,
+    failure: Option<&Failure>,
+    now: Timestamp,
+) -> Option<Box<ErrorNotes>> {
+    let mut notes = old.notes().cloned().unwrap_or_default();
+    if let Some(replaced) = old.last_failure().filter(|_| failure.is_some()) {
+        notes.add_earlier(&replaced.error, replaced.at);
+    }
+    if let RequeueCause::Nack(Retry::Snooze(_), reason) = cause
+        && !reason.is_empty()
+    {
+        let consumer_name = lease.consumer.name.clone();
+        notes.unhandled = Some(Unhandled { reason: Arc::clone(reason), consumer_name, at: now });
+    }
+    notes.into_boxed()
 }
 
 /// The state of a message after its `lease` has ended. `seed` selects the backoff's jitter.
 fn state_after(
-    Ending { cause, was_counted, wait_min, failure }: Ending<'_>,
+    Ending { cause, was_counted, wait_min, failure, notes }: Ending<'_>,
     old: &DeliveryState,
     lease: &Lease,
     settings: &QueueSettings,
@@ -404,9 +445,15 @@ fn state_after(
     let is_retry = failure.is_some() || was_retry && !is_snooze;
     let lapsed =
         cause.is_lapse(lease).then(|| LapsedLease { lease: lease.clone(), was_counted, crashes_before });
-    let history =
-        History { crashes, is_retry, last_failure: failure.or(last_failure), lapsed, ..History::default() }
-            .into_shared();
+    let history = History {
+        crashes,
+        is_retry,
+        last_failure: failure.or(last_failure),
+        lapsed,
+        notes,
+        ..History::default()
+    }
+    .into_shared();
     // Without a retry delay, the message keeps its place at the front.
     let ready_at = match ready_at {
         Some(ready_at) if status == DeliveryStatus::Ready => ready_at,

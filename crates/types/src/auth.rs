@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::version::ClusterVersion;
+
 const SPIFFE_PREFIX: &str = "spiffe://";
 const NAME_BYTES_MAX: usize = 512;
 /// The maximum number of names that are taken from one certificate. Further names are ignored, so that the
@@ -136,7 +138,9 @@ pub enum Permission {
     Publish,
     /// Subscribe, Receive, Ack, Nack, Extend, Heartbeat.
     Consume,
-    /// `Publish` and `Consume`, plus managing queues and topics, peeking, and listing leases.
+    /// Looking at queues, messages, failures, jobs, consumers and schedules. It changes nothing.
+    Read,
+    /// `Publish`, `Consume` and `Read`, plus managing queues, topics and schedules.
     Manage,
     /// Everything, including tokens and backups.
     Admin,
@@ -144,7 +148,9 @@ pub enum Permission {
 
 impl Permission {
     /// All permissions, from least to most privileged.
-    pub const ALL: [Self; 4] = [Self::Publish, Self::Consume, Self::Manage, Self::Admin];
+    pub const ALL: [Self; 5] = [Self::Publish, Self::Consume, Self::Read, Self::Manage, Self::Admin];
+    /// The first version in which a stored token can have [`Self::Read`].
+    pub const READ_SINCE: ClusterVersion = ClusterVersion(24);
 
     /// The lower-case name used in stored tokens and in messages.
     #[must_use]
@@ -152,6 +158,7 @@ impl Permission {
         match self {
             Self::Publish => "publish",
             Self::Consume => "consume",
+            Self::Read => "read",
             Self::Manage => "manage",
             Self::Admin => "admin",
         }
@@ -162,8 +169,8 @@ impl Permission {
     pub fn covers(self, other: Self) -> bool {
         match self {
             Self::Admin => true,
-            Self::Manage => matches!(other, Self::Manage | Self::Publish | Self::Consume),
-            Self::Publish | Self::Consume => self == other,
+            Self::Manage => other != Self::Admin,
+            Self::Publish | Self::Consume | Self::Read => self == other,
         }
     }
 }

@@ -14,10 +14,13 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::change::EngineRecord;
+use crate::error_notes::ErrorNotes;
 use crate::fanout::{Fanout, PublishResult, Published, Refusals, SmallList};
 use crate::flow_control::{Circuit, CircuitBreaker, RateLimit};
+use crate::hold::Hold;
 use crate::id::Sequence;
 use crate::job::{IdRecord, MessageOutcome};
+use crate::lease::History;
 use crate::message::Content;
 use crate::name::QueueName;
 use crate::numbered::numbered_fields;
@@ -117,6 +120,10 @@ numbered_fields! { TopicSettings { 1 discard_unroutable } }
 
 numbered_fields! { Binding { 1 queue, 2 pattern, 3 attributes } }
 
+numbered_fields! { Hold { 1 group, 2 pause, 3 rate } }
+
+numbered_fields! { ErrorNotes { 1 earlier, 2 unhandled } }
+
 /// Encodes each newtype as the value that its getter returns, and decodes it through its constructor.
 macro_rules! validated {
     ($($type:ident as $raw:ty: $getter:ident, $constructor:expr;)+) => {$(
@@ -211,6 +218,40 @@ mod delayed_runs {
             DelayedRun { first, published_at, messages }
         });
         Ok(runs.collect())
+    }
+}
+
+/// An optional [`History`]. Its notes take a third variant, so a history without notes has the bytes of an `Option`.
+pub(crate) mod history {
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    enum Stored<H, N> {
+        None,
+        Plain(H),
+        WithNotes(H, N),
+    }
+
+    pub(crate) fn serialize<S: Serializer>(
+        history: &Option<Arc<History>>,
+        out: S,
+    ) -> Result<S::Ok, S::Error> {
+        let stored = match history.as_deref() {
+            None => Stored::None,
+            Some(history @ History { notes: None, .. }) => Stored::Plain(history),
+            Some(history @ History { notes: Some(notes), .. }) => Stored::WithNotes(history, &**notes),
+        };
+        stored.serialize(out)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Arc<History>>, D::Error> {
+        Ok(match Stored::<History, ErrorNotes>::deserialize(input)? {
+            Stored::None => None,
+            Stored::Plain(history) => Some(Arc::new(history)),
+            Stored::WithNotes(history, notes) => {
+                Some(Arc::new(History { notes: notes.into_boxed(), ..history }))
+            }
+        })
     }
 }
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::hold::{HOLDS_SINCE, Hold};
 use crate::id::{LeaseOwnerId, QueueId, Sequence};
 use crate::job::{AckResult, ExpiryKey};
 use crate::lease::{Consumer, LeaseOwner, LeaseRef, OnExpiry};
@@ -51,7 +52,7 @@ pub struct LeaseCandidate {
     /// In bytes.
     pub size: u32,
     /// The consumer, as an index into the `terms` of [`Command::Lease`]. `None` sets the message aside:
-    /// behind the earlier messages with its ordering key, or in the lane of `fairness_key`. A suspect that is set
+    /// behind the earlier messages with its ordering key, or in the lane named `fairness_key`. A suspect that is set
     /// aside without a key joins the other suspects.
     pub terms_index: Option<u32>,
     pub priority: Priority,
@@ -226,7 +227,7 @@ pub enum Command {
         /// In queue order.
         candidates: Vec<MessageRef>,
     },
-    /// Removes expired producers. The checkpoint that follows it removes expired ids.
+    /// Removes expired producers, pauses that have ended, and the state of idle rates. The checkpoint that follows it removes expired ids.
     Prune {
         /// The maximum number of producers to remove.
         limit: u32,
@@ -374,6 +375,18 @@ pub enum Command {
         queue: QueueId,
         lease_refs: Vec<LeaseRef>,
     },
+    /// Adds or replaces the hold of the group named `name`.
+    SetHold {
+        queue: QueueId,
+        name: FairnessKey,
+        hold: Hold,
+    },
+    /// Counts leases that the same entry has granted against the rates of their groups.
+    ChargeRates {
+        queue: QueueId,
+        /// The name of a group for each lease of the group.
+        groups: Vec<FairnessKey>,
+    },
 }
 
 impl Command {
@@ -388,6 +401,7 @@ impl Command {
             Self::Topic(TopicCommand::Update(..)) => TopicSettings::SINCE,
             Self::Reschedule { .. } | Self::ConfirmDates => DATES_SINCE,
             Self::Start { .. } => STARTS_SINCE,
+            Self::SetHold { .. } | Self::ChargeRates { .. } => HOLDS_SINCE,
             Self::StartEpoch { .. }
             | Self::ReleaseOldStreams { .. }
             | Self::Resume { .. }

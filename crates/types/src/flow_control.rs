@@ -29,6 +29,12 @@ pub struct RateLimit {
 pub struct ArrivalTime(pub u64);
 
 impl ArrivalTime {
+    /// Whether every limit treats this state like none at all, from `now` on.
+    #[must_use]
+    pub fn has_passed(self, now: Timestamp) -> bool {
+        u128::from(self.0) + nanos(Timestamp(RateLimit::LATENESS_MAX.0)) < nanos(now)
+    }
+
     fn saturating_from(nanos: u128) -> Self {
         Self(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
@@ -61,8 +67,7 @@ impl RateLimit {
 
     /// `arrival` in nanoseconds, or `now` if the queue has been idle.
     fn caught_up(arrival: ArrivalTime, now: Timestamp) -> u128 {
-        let is_idle = u128::from(arrival.0) + nanos(Timestamp(Self::LATENESS_MAX.0)) < nanos(now);
-        if is_idle { nanos(now) } else { arrival.0.into() }
+        if arrival.has_passed(now) { nanos(now) } else { arrival.0.into() }
     }
 
     /// The number of deliveries that are allowed at `now`.

@@ -1,10 +1,11 @@
 //! Lanes: where the tracked messages of a queue wait, and in which order.
 //!
 //! Within a lane, the message that became ready first is delivered first. A message leaves the common lane
-//! only if it must not hold up the messages behind it: because of its fairness key, because it is suspected
-//! of crashing consumers, or because it is dead.
+//! only if it must not hold up the messages behind it: because of its fairness key, a hold on its kind or a
+//! redrive, because it is suspected of crashing consumers, or because it is dead.
 
 use std::num::NonZeroU64;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +29,7 @@ pub enum LaneKind {
     Suspects,
     /// All messages that are in no other lane, including the untracked ones.
     Common,
-    /// The messages of one fairness key, or of the heavy keys that share a [`FairnessKey::hashed_lane`].
+    /// The messages of one fairness key, or of several keys; see [`FairnessKey::is_shared_lane`].
     Key(FairnessKey),
     /// Messages that wait to be moved to the dead-letter queue.
     Dead,
@@ -90,18 +91,62 @@ impl Position {
 
 /// The number of lanes that the heavy keys without a lane of their own are hashed into.
 const HASHED_LANES: u64 = 128;
+/// The names from here on are for lanes that several fairness keys share. A real key has such a hash with a chance of
+/// 2^-48, and would merely share the lane.
+const FIRST_SHARED_LANE: u64 = u64::MAX - 0xffff;
+/// The number of lanes for the messages of a held kind, and for redriven messages. Keys are hashed into them, so
+/// that one key's flood delays few other keys.
+const LANES_PER_GROUP: u64 = 16;
+/// The lanes for redriven messages come first, and then those of this many kinds.
+const KIND_GROUPS: u64 = 1023;
 
 impl FairnessKey {
-    /// The lane that this key shares with others, as in stochastic fairness queueing (McKenney, 1990). Such
-    /// lanes are named by the highest keys. A real key with one of those values would merely share the lane.
+    fn shared(offset: u64) -> Self {
+        NonZeroU64::new(FIRST_SHARED_LANE + offset).map_or(Self::MAX, Self)
+    }
+
+    /// The lane that this key shares with others, as in stochastic fairness queueing (McKenney, 1990).
     #[must_use]
     pub fn hashed_lane(self) -> Self {
         NonZeroU64::new(u64::MAX - self.0.get() % HASHED_LANES).map_or(Self::MAX, Self)
     }
 
+    /// Whether this names a hashed lane, a lane of a kind or a lane for redriven messages, and no fairness key.
     #[must_use]
-    pub fn is_hashed_lane(self) -> bool {
-        self.0.get() > u64::MAX - HASHED_LANES
+    pub fn is_shared_lane(self) -> bool {
+        self.0.get() >= FIRST_SHARED_LANE
+    }
+
+    /// The lane for a redriven message of `key`.
+    #[must_use]
+    pub fn redrive_lane(key: Option<Self>) -> Self {
+        Self::shared(0).lane_of_kind(key)
+    }
+
+    /// The names that the [`Hold`](crate::Hold) of a kind can have. Each is also the first of the kind's lanes.
+    pub fn kind_groups() -> impl Iterator<Item = Self> {
+        (1..=KIND_GROUPS).map(|number| Self::shared(number * LANES_PER_GROUP))
+    }
+
+    /// The lane for a message of `key`, among those of the kind with this name.
+    #[must_use]
+    pub fn lane_of_kind(self, key: Option<Self>) -> Self {
+        Self(self.0.saturating_add(key.map_or(0, |key| key.0.get() % LANES_PER_GROUP)))
+    }
+
+    /// The lanes that belong to the group with this name.
+    #[must_use]
+    pub fn lanes_of_group(self) -> RangeInclusive<Self> {
+        let last = if self.is_shared_lane() { self.0.saturating_add(LANES_PER_GROUP - 1) } else { self.0 };
+        self..=Self(last)
+    }
+
+    /// The group to which all messages in this lane belong. `None` for a hashed lane, or one for redriven messages.
+    #[must_use]
+    pub fn group_of_lane(self) -> Option<Self> {
+        let Some(offset) = self.0.get().checked_sub(FIRST_SHARED_LANE) else { return Some(self) };
+        let number = offset / LANES_PER_GROUP;
+        (1..=KIND_GROUPS).contains(&number).then(|| Self::shared(number * LANES_PER_GROUP))
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::error_notes::{EarlierError, ErrorNotes, Unhandled};
 use crate::id::{Attempt, Epoch, LeaseOwnerId, QueueId, Sequence, SessionId};
 use crate::message::{FairnessKey, IdHolder, OrderingKey};
 use crate::message_id::IdHash;
@@ -168,6 +169,9 @@ pub struct History {
     pub withdrawal: Option<Box<Withdrawal>>,
     /// The [`Position::rank`](crate::Position::rank) that a ready message has taken over from the one that it replaces.
     pub inherited_rank: Option<Sequence>,
+    /// Encoded by `codec::history`.
+    #[serde(skip)]
+    pub notes: Option<Box<ErrorNotes>>,
 }
 
 impl History {
@@ -190,7 +194,7 @@ pub struct DeliveryState {
     /// How many attempts do not count towards `max_attempts`, for example because they were snoozed.
     pub uncounted: u32,
     /// `None` for most messages, which succeed at their first attempt.
-    #[serde(with = "crate::codec::optional_shared")]
+    #[serde(with = "crate::codec::history")]
     pub history: Option<Arc<History>>,
     /// The epoch of the latest attempt. Part of the receipt.
     pub epoch: Epoch,
@@ -324,6 +328,29 @@ impl DeliveryState {
     #[must_use]
     pub fn last_failure(&self) -> Option<&Failure> {
         self.history.as_ref()?.last_failure.as_ref()
+    }
+
+    #[must_use]
+    pub fn notes(&self) -> Option<&ErrorNotes> {
+        self.history.as_ref()?.notes.as_deref()
+    }
+
+    /// See [`ErrorNotes::earlier`].
+    #[must_use]
+    pub fn earlier_errors(&self) -> &[EarlierError] {
+        self.notes().map_or(&[], |notes| &notes.earlier)
+    }
+
+    /// See [`ErrorNotes::unhandled`].
+    #[must_use]
+    pub fn unhandled(&self) -> Option<&Unhandled> {
+        self.notes()?.unhandled.as_ref()
+    }
+
+    /// Whether the message has failed, has died, or waits for a consumer that can run it.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.is_dead() || self.last_failure().is_some() || self.unhandled().is_some()
     }
 
     /// The current lease, if any.

@@ -8,11 +8,13 @@ mod change;
 mod codec;
 mod command;
 mod disconnect;
+mod error_notes;
 mod fair_share;
 mod fanout;
 mod flow_control;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod hold;
 mod id;
 mod job;
 mod labels;
@@ -47,6 +49,7 @@ pub use command::{
     StreamEnd, TopicCommand,
 };
 pub use disconnect::{Disconnect, DisconnectCause};
+pub use error_notes::{ERROR_NOTES_SINCE, EarlierError, ErrorNotes, Unhandled};
 pub use fair_share::{
     DEFAULT_QUOTA_KEY, FairShare, NamespaceQuota, NamespaceQuotas, TokenQuota, TokenQuotas,
     remaining_queue_share, remaining_share,
@@ -55,6 +58,7 @@ pub use fanout::{Fanout, PublishResult, Published, Refusals, SmallList};
 pub use flow_control::{
     ArrivalTime, Circuit, CircuitBreaker, CircuitState, EndedAttempt, FailureCost, OpenCircuit, RateLimit,
 };
+pub use hold::{Group, HELD_KEYS_MAX, HELD_KINDS_MAX, HOLDS_SINCE, Hold, HoldRow, Pause, RateBucket};
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
 pub use job::{
     AckResult, ExpiryKey, FoundIds, IdChange, IdRecord, Location, MessageOutcome, OUTCOME_OVERHEAD_BYTES,

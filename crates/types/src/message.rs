@@ -271,6 +271,19 @@ impl Content {
         (id, kind)
     }
 
+    /// The message's `kind`, without a copy of its id. Empty if it is not set.
+    #[must_use]
+    pub fn kind(&self) -> String {
+        /// The field of `bbq.v1.Message` that is needed.
+        #[derive(prost::Message)]
+        struct Kind {
+            #[prost(string, tag = "12")]
+            kind: String,
+        }
+        let Kind { kind } = prost::Message::decode(self.message()).unwrap_or_default();
+        kind
+    }
+
     /// The message's `deliver_at`, rounded up to a millisecond. `None` if it is not set, or before 1970.
     #[must_use]
     pub fn deliver_at(&self) -> Option<WallTime> {

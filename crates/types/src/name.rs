@@ -7,6 +7,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use crate::version::ClusterVersion;
+
 /// The suffix that turns a queue's name into that of its default dead-letter queue.
 const DEAD_LETTER_SUFFIX: &str = ".dead";
 
@@ -83,48 +85,61 @@ impl FromStr for QueueName {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let (namespace, name) = match text.split_once('/') {
-            Some((namespace, name)) => (Some(namespace), name),
-            None => (None, text),
-        };
-        let suffix_bytes = if name.ends_with(DEAD_LETTER_SUFFIX) { DEAD_LETTER_SUFFIX.len() } else { 0 };
-        let parts = namespace.map(|namespace| (namespace, 0)).into_iter().chain([(name, suffix_bytes)]);
-        for (part, uncounted_bytes) in parts {
-            if part.is_empty() {
-                return Err(match namespace {
-                    Some(_) => NameError::EmptyPart { name: text.chars().take(128).collect() },
-                    None => NameError::Empty,
-                });
-            }
-            if part.len() > Self::PART_BYTES_MAX + uncounted_bytes {
-                return Err(NameError::TooLong { length: part.len() });
-            }
-            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-            if let Some(character) = part.chars().find(|&c| !is_allowed(c)) {
-                return Err(NameError::InvalidCharacter {
-                    name: text.chars().take(128).collect(),
-                    character,
-                });
-            }
-        }
-        Ok(Self(text.into()))
+        check_name(text, "._-").map(|()| Self(text.into()))
     }
 }
 
-/// A cron schedule's name, with the syntax of a queue's.
+/// `punctuation` is what the part after the namespace may have beside letters and digits.
+fn check_name(text: &str, punctuation: &str) -> Result<(), NameError> {
+    let (namespace, name) = match text.split_once('/') {
+        Some((namespace, name)) => (Some(namespace), name),
+        None => (None, text),
+    };
+    let suffix_bytes = if name.ends_with(DEAD_LETTER_SUFFIX) { DEAD_LETTER_SUFFIX.len() } else { 0 };
+    let parts = namespace.map(|namespace| (namespace, 0, "._-")).into_iter().chain([(
+        name,
+        suffix_bytes,
+        punctuation,
+    )]);
+    for (part, uncounted_bytes, punctuation) in parts {
+        if part.is_empty() {
+            return Err(match namespace {
+                Some(_) => NameError::EmptyPart { name: text.chars().take(128).collect() },
+                None => NameError::Empty,
+            });
+        }
+        if part.len() > QueueName::PART_BYTES_MAX + uncounted_bytes {
+            return Err(NameError::TooLong { length: part.len() });
+        }
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
+        if let Some(character) = part.chars().find(|&c| !is_allowed(c)) {
+            return Err(NameError::InvalidCharacter { name: text.chars().take(128).collect(), character });
+        }
+    }
+    Ok(())
+}
+
+/// A cron schedule's name. It has the syntax of a queue's, and may also have a `:` after its namespace, as the name
+/// of a kind often has.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ScheduleName(QueueName);
+pub struct ScheduleName(Arc<str>);
 
 impl ScheduleName {
     #[must_use]
     pub fn as_str(&self) -> &str {
-        self.0.as_str()
+        &self.0
     }
 
     /// See [`QueueName::namespace`].
     #[must_use]
     pub fn namespace(&self) -> &str {
-        self.0.namespace()
+        self.0.split_once('/').map_or("", |(namespace, _)| namespace)
+    }
+
+    /// The lowest cluster version at which a schedule can have this name.
+    #[must_use]
+    pub fn required_version(&self) -> ClusterVersion {
+        if self.0.contains(':') { ClusterVersion(24) } else { ClusterVersion::BASELINE }
     }
 }
 
@@ -132,7 +147,7 @@ impl FromStr for ScheduleName {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        text.parse().map(Self)
+        check_name(text, "._-:").map(|()| Self(text.into()))
     }
 }
 
@@ -175,6 +190,12 @@ mod tests {
         for too_long in [format!("{}.dead", "x".repeat(129)), format!("{}.dead/a", "x".repeat(128))] {
             assert!(too_long.parse::<QueueName>().is_err(), "{too_long}");
         }
+    }
+
+    #[test]
+    fn only_a_schedule_may_have_a_colon_and_not_in_its_namespace() {
+        assert_eq!("shop/mail:send".parse::<ScheduleName>().unwrap().namespace(), "shop");
+        assert!("a:b/mail".parse::<ScheduleName>().is_err() && "mail:send".parse::<QueueName>().is_err());
     }
 
     #[test]

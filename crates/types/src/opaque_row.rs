@@ -12,8 +12,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::hold::{Hold, HoldRow, RateBucket};
 use crate::id::QueueId;
 use crate::labels::Labels;
+use crate::message::FairnessKey;
 use crate::name::ScheduleName;
 
 /// The feature that a row belongs to. The position of a variant is its number on disk.
@@ -26,6 +28,10 @@ pub enum RowKind {
     /// The labels of a queue, named by the queue's id in decimal. [`Labels::to_row`] defines the value. The row
     /// is deleted with its queue.
     Labels,
+    /// A [`Hold`], named `QUEUE/GROUP` with the queue's id and the group's name in decimal.
+    Hold,
+    /// A [`RateBucket`], named `QUEUE/NUMBER` in decimal.
+    Rates,
 }
 
 /// Identifies a row.
@@ -58,8 +64,8 @@ impl RowKind {
             Self::Token => 512 + 3 * value.len(),
             // The leader also keeps an index of the schedules.
             Self::Schedule => 512 + name.len() + value.len(),
-            // Labels count as a part of their queue.
-            Self::Labels => 0,
+            // These count as a part of their queue.
+            Self::Labels | Self::Hold | Self::Rates => 0,
         };
         bytes as u64
     }
@@ -90,6 +96,26 @@ impl RowKey {
         self.name.parse().ok().map(QueueId)
     }
 
+    #[must_use]
+    pub fn of_holds(QueueId(queue): QueueId, row: HoldRow) -> Self {
+        match row {
+            HoldRow::Hold(group) => Self { kind: RowKind::Hold, name: format!("{queue}/{}", group.0) },
+            HoldRow::Rates(number) => Self { kind: RowKind::Rates, name: format!("{queue}/{number}") },
+        }
+    }
+
+    /// The inverse of [`Self::of_holds`]. `None` for any other key.
+    #[must_use]
+    pub fn hold_row(&self) -> Option<(QueueId, HoldRow)> {
+        let (queue, number) = self.name.split_once('/')?;
+        let row = match self.kind {
+            RowKind::Hold => HoldRow::Hold(FairnessKey(number.parse().ok()?)),
+            RowKind::Rates => HoldRow::Rates(number.parse().ok()?),
+            RowKind::Token | RowKind::Schedule | RowKind::Labels => return None,
+        };
+        Some((QueueId(queue.parse().ok()?), row))
+    }
+
     /// Checks a row that comes from a disk or a peer, as far as this crate knows its kind.
     ///
     /// # Errors
@@ -100,6 +126,12 @@ impl RowKey {
             RowKind::Schedule => self.name.parse::<ScheduleName>().is_ok(),
             RowKind::Labels => {
                 self.labelled_queue().is_some() && value.is_none_or(|row| Labels::from_row(row).is_some())
+            }
+            RowKind::Hold => {
+                self.hold_row().is_some() && value.is_none_or(|row| Hold::from_row(row).is_some())
+            }
+            RowKind::Rates => {
+                self.hold_row().is_some() && value.is_none_or(|row| RateBucket::from_row(row).is_some())
             }
         };
         if is_valid { Ok(()) } else { Err(InvalidRow) }

@@ -77,7 +77,10 @@ impl PageEntry {
         let key = |key: Option<FairnessKey>| if key.is_some() { 8 } else { 0 };
         let history = self.state.history.as_deref().map_or(0, |history| {
             let failure = history.last_failure.as_ref().map_or(0, |failure| 24 + failure.error.len());
-            16 + failure + history.lapsed.as_ref().map_or(0, |lapsed| 56 + key(lapsed.lease.fairness_key))
+            let notes = history.notes.as_ref().map_or(0, |notes| notes.bytes(16));
+            16 + failure
+                + notes
+                + history.lapsed.as_ref().map_or(0, |lapsed| 56 + key(lapsed.lease.fairness_key))
         });
         let reason = match &self.state.status {
             DeliveryStatus::Dead { reason } => 24 + reason.len(),

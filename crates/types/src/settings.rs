@@ -128,6 +128,8 @@ macro_rules! each_setting {
             23 outcome_retention OutcomeRetention: Millis = Millis::seconds(3 * 24 * 60 * 60);
             /// The most leased messages across all consumers.
             24 max_in_flight MaxInFlight since 19: Option<NonZeroU32> = None;
+            /// Limits the rate of deliveries of each fairness key.
+            25 rate_limit_per_key RateLimitPerKey since 24: Option<RateLimit> = None;
         }
     };
 }
@@ -213,6 +215,12 @@ pub enum SettingsError {
          BY_KEY queue already delivers one message of each key at a time"
     )]
     KeyLimitNotSupported,
+    /// `rate_limit_per_key` is set on an ordered queue.
+    #[error(
+        "only an UNORDERED queue has fairness keys, and can pass the messages of a key that must wait; leave it \
+         unset, and use rate_limit for the whole queue"
+    )]
+    KeyRateNotSupported,
     /// `max_in_flight` is set on an at-most-once queue.
     #[error(
         "an AT_MOST_ONCE queue does not know which of its jobs are still running; leave the queue's \
@@ -345,6 +353,9 @@ impl QueueSettings {
         }
         if self.max_in_flight_per_key.is_some() && (at_most_once || self.ordering != Ordering::Unordered) {
             return Err(SettingsError::KeyLimitNotSupported);
+        }
+        if self.rate_limit_per_key.is_some() && self.ordering != Ordering::Unordered {
+            return Err(SettingsError::KeyRateNotSupported);
         }
         if at_most_once && self.max_in_flight.is_some() {
             return Err(SettingsError::InFlightLimitNotSupported);

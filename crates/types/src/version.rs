@@ -17,7 +17,7 @@ impl ClusterVersion {
     /// The oldest version that this binary opens.
     pub const BASELINE: Self = Self(18);
     /// The highest version that this binary supports.
-    pub const NEWEST: Self = Self(23);
+    pub const NEWEST: Self = Self(24);
 
     /// Whether this binary can run at the version.
     #[must_use]

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use bbq_broker::{ExplainTarget, Explanation, NamedBinding, RouteExplanation};
-use bbq_types::{PackedAttributes, QueueName, Sequence};
+use bbq_types::{Group, PackedAttributes, QueueName, Sequence};
 use tonic::Status;
 
 use crate::service::caller::{Caller, Permission};
@@ -34,7 +34,10 @@ impl Services {
             is_lost = peeked.message.content.is_lost();
             let expires_at =
                 view.record.settings.expires_at(peeked.message.published_at, envelope.time_to_live);
+            let kind = Group::Kind(peeked.message.content.kind());
+            let holds = self.broker.holds(queue.clone()).await?;
             target = Some(ExplainTarget {
+                kind_group: holds.iter().find(|view| view.hold.group == kind).map(|view| view.name),
                 sequence: Sequence(sequence),
                 priority: peeked.sub_queue.priority(),
                 key,
@@ -73,7 +76,7 @@ impl Services {
         attributes: HashMap<String, String>,
     ) -> Result<proto::ExplainDeliveryResponse, Status> {
         let topic = validate::topic_name("topic", topic)?;
-        caller.authorize_topic(&[Permission::Manage], &topic)?;
+        caller.authorize_topic(&[Permission::Read], &topic)?;
         let key = validate::routing_key("routing_key", routing_key)?;
         let attributes = PackedAttributes::from(&validate::parse_attribute_filter("attributes", attributes)?);
         let RouteExplanation { queues, queue_count, bindings, discards_unroutable } =

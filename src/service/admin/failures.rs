@@ -4,7 +4,7 @@
 //! looks at them.
 
 use bbq_broker::{ClockView, PeekedMessage};
-use bbq_types::{DeliveryStatus, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE};
+use bbq_types::{DeliveryState, DeliveryStatus, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE};
 use prost::Message as _;
 
 use crate::service::{digest, proto, wire};
@@ -21,7 +21,7 @@ pub(super) enum Place {
 
 /// Whether the message has failed or died in the queue that holds it.
 pub(super) fn has_failed(peeked: &PeekedMessage) -> bool {
-    peeked.delivery_state.as_ref().is_some_and(|state| state.is_dead() || state.last_failure().is_some())
+    peeked.delivery_state.as_ref().is_some_and(DeliveryState::has_failed)
 }
 
 /// Describes the message's last failure, leaving `queue` empty. The error is empty if it has never failed.
@@ -56,6 +56,7 @@ pub(super) fn describe(mut peeked: PeekedMessage, place: Place, clock: &ClockVie
         body_prefix: body[..body.len().min(BODY_PREFIX_BYTES)].to_vec().into(),
         id,
         kind,
+        earlier_errors: wire.earlier_errors,
     }
 }
 

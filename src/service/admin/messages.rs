@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::failures;
 use super::selection::{Cursor, STEP_BYTES_MAX, STEP_MESSAGES_MAX, Selector, Step};
-use crate::service::caller::Caller;
+use crate::service::caller::{Caller, Permission};
 use crate::service::proto::{self, SkipReason};
 use crate::service::status::InvalidField;
 use crate::service::validate::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
@@ -32,13 +32,14 @@ impl Services {
         caller: &Caller,
         request: proto::PeekMessagesRequest,
     ) -> Result<proto::PeekMessagesResponse, Status> {
-        let (queue, selector) = self.authorize_selector(caller, &request.queue, request.selector)?;
+        let (scope, selector) =
+            self.authorize_selector(caller, Permission::Read, &request.queue, request.selector)?;
         let page_size =
             validate::bounded("page_size", request.page_size, PEEK_PAGE_DEFAULT, PAGE_SIZE_MAX)? as usize;
         // The broker filters by state. Any other field may reject most of what is read.
         let is_by_state = selector == Selector { state: selector.state, ..Selector::default() };
         let count = if is_by_state { page_size } else { PAGE_SIZE_MAX as usize };
-        let mut scan = self.scan(caller, queue, selector, Cursor::parse(&request.page_token)?).await?;
+        let mut scan = self.scan(caller, scope, selector, Cursor::parse(&request.page_token)?).await?;
         let mut response = proto::PeekMessagesResponse::default();
         while response.messages.is_empty()
             && let Some(step) = scan.step_within(&self, count, PAGE_BYTES_MAX).await?
@@ -62,10 +63,11 @@ impl Services {
         caller: &Caller,
         request: proto::ListFailuresRequest,
     ) -> Result<proto::ListFailuresResponse, Status> {
-        let (queue, selector) = self.authorize_selector(caller, &request.queue, request.selector)?;
+        let (scope, selector) =
+            self.authorize_selector(caller, Permission::Read, &request.queue, request.selector)?;
         let examples_max = if selector.group_id.is_empty() { 3 } else { 50 };
         let selector = Selector { failed: true, ..selector };
-        let mut scan = self.scan(caller, queue, selector, Cursor::parse(&request.page_token)?).await?;
+        let mut scan = self.scan(caller, scope, selector, Cursor::parse(&request.page_token)?).await?;
         let failed_at = |example: &proto::FailedMessage| {
             let at = example.failure.as_ref().and_then(|failure| failure.failed_at);
             Reverse((at.map(|at| (at.seconds, at.nanos)), example.sequence))
@@ -105,14 +107,15 @@ impl Services {
         caller: &Caller,
         request: proto::DeleteMessagesRequest,
     ) -> Result<proto::DeleteMessagesResponse, Status> {
-        let (queue, selector) = self.authorize_selector(caller, &request.queue, request.selector)?;
+        let (scope, selector) =
+            self.authorize_selector(caller, Permission::Manage, &request.queue, request.selector)?;
         // `failed` does not count, so that an empty search field cannot delete every dead letter.
         if selector == (Selector { failed: selector.failed, ..Selector::default() }) {
             let problem = "select messages by sequence, state, attributes, kind, group, search or source \
                            (to delete all messages, use PurgeQueue or `bbq queue purge`)";
             return Err(InvalidField::new("selector", problem).into());
         }
-        let mut scan = self.scan(caller, queue, selector, Cursor::parse(&request.page_token)?).await?;
+        let mut scan = self.scan(caller, scope, selector, Cursor::parse(&request.page_token)?).await?;
         let mut deleted = 0;
         while deleted < CHANGES_MAX
             && let Some(step) = after_changes(deleted, scan.step(&self).await)?
@@ -132,12 +135,13 @@ impl Services {
         caller: &Caller,
         request: proto::PromoteMessagesRequest,
     ) -> Result<proto::PromoteMessagesResponse, Status> {
-        let (queue, selector) = self.authorize_selector(caller, &request.queue, request.selector)?;
+        let (scope, selector) =
+            self.authorize_selector(caller, Permission::Manage, &request.queue, request.selector)?;
         if selector == Selector::default() || selector.state.is_some_and(|state| !is_delayed(state)) {
             let problem = "only scheduled and retrying messages can be promoted; select one of those states";
             return Err(InvalidField::new("selector.state", problem).into());
         }
-        let mut scan = self.scan(caller, queue, selector, Cursor::parse(&request.page_token)?).await?;
+        let mut scan = self.scan(caller, scope, selector, Cursor::parse(&request.page_token)?).await?;
         let mut promoted = 0;
         let mut skipped = Vec::new();
         while promoted < CHANGES_MAX

@@ -4,9 +4,11 @@
 //! implemented here; larger features (queue settings, topics, tokens, redrive, statistics, backups) have their own
 //! files.
 
+mod backlogs;
 pub(super) mod backup;
 mod explain;
 mod failures;
+mod holds;
 mod messages;
 mod overview;
 mod queue_settings;
@@ -203,7 +205,7 @@ impl AdminService for Services {
         let (mut services, caller) = self.for_caller(&request)?;
         let request = request.into_inner();
         let queue = validate::queue_name("queue", &request.queue)?;
-        services.authorize(&caller, &[Permission::Manage], &queue)?;
+        services.authorize(&caller, &[Permission::Read], &queue)?;
         let page_request = validate::page_request(&request.page_token, request.page_size, PAGE_SIZE_DEFAULT)?;
         let list = async {
             let page = services.broker.leases(queue.clone(), page_request).await?;
@@ -239,7 +241,7 @@ impl AdminService for Services {
                     return Err(InvalidField::new(field, "can be set only with a topic").into());
                 }
                 let queue = validate::queue_name("queue", &queue)?;
-                services.authorize(&caller, &[Permission::Manage], &queue)?;
+                services.authorize(&caller, &[Permission::Read], &queue)?;
                 if sequence > 0 {
                     caller.audit.set_request(&[audit::sequences(&[sequence])]);
                 }
@@ -295,6 +297,31 @@ impl AdminService for Services {
     ) -> Result<Response<proto::ListFailuresResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         self.large_page(&caller, services.group_failures(&caller, request.into_inner())).await
+    }
+
+    async fn update_hold(
+        &self,
+        request: Request<proto::UpdateHoldRequest>,
+    ) -> Result<Response<proto::UpdateHoldResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        services.change_hold(&caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_holds(
+        &self,
+        request: Request<proto::ListHoldsRequest>,
+    ) -> Result<Response<proto::ListHoldsResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        self.page(&caller, LIST_PAGE_BYTES, services.list_queue_holds(&caller, &request.get_ref().queue))
+            .await
+    }
+
+    async fn list_backlogs(
+        &self,
+        request: Request<proto::ListBacklogsRequest>,
+    ) -> Result<Response<proto::ListBacklogsResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        self.large_page(&caller, services.count_backlogs(&caller, request.into_inner())).await
     }
 
     async fn create_schedule(

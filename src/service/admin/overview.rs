@@ -21,7 +21,7 @@ impl Services {
         request: proto::ListConsumersRequest,
     ) -> Result<proto::ListConsumersResponse, Status> {
         let page_size = validate::bounded("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)?;
-        let queue = self.authorize_optional(caller, &[Permission::Manage], &request.queue)?;
+        let queue = self.authorize_optional(caller, &[Permission::Read], &request.queue)?;
         let mut after = match request.page_token.as_str() {
             "" => None,
             token => Some(parse_page_token(token).ok_or_else(|| {
@@ -34,8 +34,7 @@ impl Services {
         loop {
             let views = self.broker.consumers(queue.clone(), after, LIST_BATCH_SIZE).await?;
             after = views.get(LIST_BATCH_SIZE - 1).map(|last| last.position.clone());
-            for view in
-                views.into_iter().filter(|view| caller.can_manage_queue(&view.position.0, view.origin))
+            for view in views.into_iter().filter(|view| caller.can_read_queue(&view.position.0, view.origin))
             {
                 if response.consumers.len() as u64 == u64::from(page_size) {
                     return Ok(proto::ListConsumersResponse { next_page_token: token, ..response });

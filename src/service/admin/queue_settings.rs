@@ -242,35 +242,36 @@ impl ProtoField for Option<RateLimit> {
     type Value = Option<proto::RateLimit>;
 
     fn read(field: &'static str, value: &Self::Value, _: Self) -> Result<Self, InvalidField> {
-        let Some(proto::RateLimit { messages, period, burst }) = *value else { return Ok(None) };
-        let max = RateLimit::MESSAGES_MAX;
-        if !(1..=max).contains(&messages) {
-            let problem = format!(
-                "must be 1 to {max}, got {messages}; to deliver nothing, pause the queue, and for no limit, leave rate_limit unset"
-            );
-            return Err(InvalidField::new(format!("{field}.messages"), problem));
-        }
-        let second = Millis::seconds(1);
-        let period = validate::duration_in(&format!("{field}.period"), period, second, second..=DELAY_MAX)?;
-        let limit = RateLimit {
-            messages,
-            period,
-            burst: validate::bounded(&format!("{field}.burst"), burst, 1, max)?,
-        };
-        if limit.refill_time() > RateLimit::REFILL_MAX {
-            let problem = format!("at {limit}, a burst of {burst} takes more than a year to earn; lower it");
-            return Err(InvalidField::new(format!("{field}.burst"), problem));
-        }
-        Ok(Some(limit))
+        value.map(|value| parse_rate_limit(field, value)).transpose()
     }
 
     fn to_proto(&self) -> Self::Value {
-        self.map(|RateLimit { messages, period, burst }| proto::RateLimit {
-            messages,
-            period: Some(wire::duration(period)),
-            burst,
-        })
+        self.map(rate_limit_to_proto)
     }
+}
+
+pub(super) fn parse_rate_limit(field: &str, wire: proto::RateLimit) -> Result<RateLimit, InvalidField> {
+    let proto::RateLimit { messages, period, burst } = wire;
+    let max = RateLimit::MESSAGES_MAX;
+    if !(1..=max).contains(&messages) {
+        let problem = format!(
+            "must be 1 to {max}, got {messages}; to deliver nothing, pause, and for no limit, leave {field} unset"
+        );
+        return Err(InvalidField::new(format!("{field}.messages"), problem));
+    }
+    let second = Millis::seconds(1);
+    let period = validate::duration_in(&format!("{field}.period"), period, second, second..=DELAY_MAX)?;
+    let limit =
+        RateLimit { messages, period, burst: validate::bounded(&format!("{field}.burst"), burst, 1, max)? };
+    if limit.refill_time() > RateLimit::REFILL_MAX {
+        let problem = format!("at {limit}, a burst of {burst} takes more than a year to earn; lower it");
+        return Err(InvalidField::new(format!("{field}.burst"), problem));
+    }
+    Ok(limit)
+}
+
+pub(super) fn rate_limit_to_proto(RateLimit { messages, period, burst }: RateLimit) -> proto::RateLimit {
+    proto::RateLimit { messages, period: Some(wire::duration(period)), burst }
 }
 
 impl ProtoField for Option<CircuitBreaker> {
@@ -343,7 +344,14 @@ pub(super) fn queue_to_proto(view: &QueueView, clock: &ClockView) -> proto::Queu
         created_at: Some(wire::timestamp(clock.wall(record.created_at))),
         labels: record.labels.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
         is_dead_letter_queue: view.is_dead_letter_queue,
-        stats: Some(wire::queue_stats(*depth, *consumers, CircuitView::of(record), view.waiting_keys, clock)),
+        stats: Some(wire::queue_stats(
+            *depth,
+            *consumers,
+            CircuitView::of(record),
+            view.waiting_keys,
+            view.holds,
+            clock,
+        )),
     }
 }
 

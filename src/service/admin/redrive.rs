@@ -1,5 +1,5 @@
 //! `RedriveMessages`: moves dead letters back to their source queues, or any messages to a target queue.
-//! A pending dead letter, which has not left its source queue, moves to the end of that queue.
+//! A pending dead letter, which has not left its source queue, enters that queue anew.
 //!
 //! With `selector.failed` and no target, the call also promotes the failed messages that are still in the
 //! queue: it ends their backoff. One scan covers the queue and then its dead letters, so no message is
@@ -15,11 +15,12 @@ use bbq_broker::{
     BrokerError, IfReplaced, MessageMove, MessageState, MoveResult, PeekedMessage, dead_letter_attribute,
 };
 use bbq_types::{QueueName, REASON_DISK_DAMAGE};
+use bytes::Bytes;
 use tonic::{Code, Status};
 
 use super::failures::Place;
 use super::messages::{CHANGES_MAX, count_skipped};
-use super::selection::{Cursor, Scan, Step, source_of};
+use super::selection::{Cursor, Scan, Selector, Step, source_of};
 use crate::service::caller::{Caller, Permission};
 use crate::service::proto::{self, SkipReason};
 use crate::service::status::InvalidField;
@@ -41,6 +42,8 @@ struct Redrive<'a> {
     is_listed: bool,
     /// The most messages to move or promote.
     changes_max: u64,
+    /// The corrected body of the one dead letter that the call moves.
+    body: Option<Bytes>,
     /// Caches whether each source queue exists.
     source_exists_cache: HashMap<QueueName, bool>,
     /// The destinations so far, for the audit log.
@@ -55,11 +58,17 @@ impl Services {
         request: proto::RedriveMessagesRequest,
     ) -> Result<proto::RedriveMessagesResponse, Status> {
         let limit = Some(request.max_messages).filter(|&max| max > 0);
-        let (queue, selector) = self.authorize_selector(caller, &request.queue, request.selector)?;
+        let (scope, selector) =
+            self.authorize_selector(caller, Permission::Manage, &request.queue, request.selector)?;
+        let queue = scope.queue.clone();
         caller.audit.extend_request(&[
             audit::labelled("target", &request.target_queue),
             limit.map_or_default(|max| format!("at most {max}")),
+            request.body.as_ref().map_or_default(|body| format!("with a new body of {} bytes", body.len())),
         ]);
+        if let Some(body) = &request.body {
+            check_correction(body, &selector, self.limits.message_bytes)?;
+        }
         let resumed = Cursor::parse(&request.page_token)?;
         let target = match request.target_queue.as_str() {
             "" => None,
@@ -77,11 +86,12 @@ impl Services {
         let redrive = Redrive {
             is_retry: selector.failed && target.is_none(),
             is_listed: !selector.sequences.is_empty(),
-            scan: self.scan(caller, queue.clone(), selector, resumed).await?,
+            scan: self.scan(caller, scope, selector, resumed).await?,
             services: self,
             caller,
             target,
-            changes_max: limit.unwrap_or(CHANGES_MAX),
+            changes_max: if request.body.is_some() { 1 } else { limit.unwrap_or(CHANGES_MAX) },
+            body: request.body,
             source_exists_cache: HashMap::new(),
             destinations: BTreeSet::new(),
             response: proto::RedriveMessagesResponse::default(),
@@ -116,6 +126,21 @@ impl Services {
     }
 }
 
+/// Checks that a corrected `body` is for one message.
+fn check_correction(body: &Bytes, selector: &Selector, bytes_max: usize) -> Result<(), InvalidField> {
+    let has_id = !selector.id.is_empty() && selector.source.is_some();
+    if selector.failed || !(selector.sequences.len() == 1 || selector.sequences.is_empty() && has_id) {
+        let problem = "replaces the body of one dead letter; select that by one sequence number, or by its id and \
+                       source_queue, and leave `failed` unset";
+        return Err(InvalidField::new("body", problem));
+    }
+    if body.len() > bytes_max {
+        let problem = format!("is {} bytes, the limit is {bytes_max} (limits.message_bytes)", body.len());
+        return Err(InvalidField::over_limit("body", problem));
+    }
+    Ok(())
+}
+
 fn check_target(target: &QueueName, queue: &QueueName) -> Result<(), InvalidField> {
     if target == queue || target.namespace() != queue.namespace() {
         let problem = format!("{target} must be another queue in the namespace of {queue}");
@@ -143,7 +168,10 @@ impl Redrive<'_> {
                 break;
             }
         }
-        self.response.next_page_token = self.scan.page_token();
+        // Another dead letter may have the same id, and must not get the body too.
+        if self.body.is_none() || self.changed() == 0 {
+            self.response.next_page_token = self.scan.page_token();
+        }
         self.response.missing = self.scan.missing();
         Ok(self.response)
     }
@@ -243,11 +271,14 @@ impl Redrive<'_> {
         // last. The caller overrides this by listing its sequence and naming a target other than its source.
         let is_singled_out = self.is_listed && self.target.is_some() && self.target != source;
         let if_replaced = if is_singled_out { IfReplaced::Move } else { IfReplaced::Skip };
+        if self.body.is_some() && source.is_none() {
+            return Ok(Err(SkipReason::NoSource));
+        }
         let Some(to) = self.target.clone().or(source) else { return Ok(Err(SkipReason::NoSource)) };
         if self.target.is_none() && !self.source_exists(&to).await? {
             return Ok(Err(SkipReason::SourceDeleted));
         }
-        Ok(Ok(MessageMove { message, sub_queue, to, if_replaced }))
+        Ok(Ok(MessageMove { message, sub_queue, to, if_replaced, body: self.body.clone() }))
     }
 
     async fn source_exists(&mut self, name: &QueueName) -> Result<bool, Status> {

@@ -1,6 +1,6 @@
 //! The calls on cron schedules.
 //!
-//! Invariant: every call needs the MANAGE permission on the schedule's queue. A schedule whose queue the
+//! Invariant: a change needs the MANAGE permission on the schedule's queue, and a read needs READ. A schedule whose queue the
 //! caller may not see does not exist for that caller, except that its name is taken.
 
 use bbq_broker::{
@@ -52,7 +52,7 @@ impl Services {
         name: &str,
     ) -> Result<proto::Schedule, Status> {
         let name = parse_name(caller, name)?;
-        Ok(to_proto(&name, self.authorized_schedule(caller, &name).await?))
+        Ok(to_proto(&name, self.authorized_schedule(caller, Permission::Read, &name).await?))
     }
 
     pub(super) async fn change_schedule(
@@ -77,7 +77,7 @@ impl Services {
                         message,
                     ));
                 }
-                old => Some(self.authorize_schedule(caller, &name, old?)?.spec),
+                old => Some(self.authorize_schedule(caller, Permission::Manage, &name, old?)?.spec),
             };
             let spec = match &old {
                 None => new.clone(),
@@ -105,7 +105,7 @@ impl Services {
 
     pub(super) async fn remove_schedule(&mut self, caller: &Caller, name: &str) -> Result<(), Status> {
         let name = parse_name(caller, name)?;
-        let queue = self.authorized_schedule(caller, &name).await?.spec.queue;
+        let queue = self.authorized_schedule(caller, Permission::Manage, &name).await?.spec.queue;
         Ok(self.broker.delete_schedule(name, queue).await?)
     }
 
@@ -115,7 +115,7 @@ impl Services {
         name: &str,
     ) -> Result<proto::RunScheduleResponse, Status> {
         let name = parse_name(caller, name)?;
-        let queue = self.authorized_schedule(caller, &name).await?.spec.queue;
+        let queue = self.authorized_schedule(caller, Permission::Manage, &name).await?.spec.queue;
         let message = self.broker.schedule_message(name, queue.clone()).await?;
         let published = self.broker.publish(queue, vec![message]).await?;
         let (sequence, duplicate) = published.sequences(1).next().unwrap_or_default();
@@ -128,11 +128,11 @@ impl Services {
         request: proto::ListSchedulesRequest,
     ) -> Result<proto::ListSchedulesResponse, Status> {
         let page_size = validate::bounded("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)?;
-        let queue = self.authorize_optional(caller, &[Permission::Manage], &request.queue)?;
+        let queue = self.authorize_optional(caller, &[Permission::Read], &request.queue)?;
         // The token is the last name of the previous page, so it reveals no schedule that the caller may not see.
         let mut from = Some(match request.page_token.as_str() {
             "" => String::new(),
-            token => format!("{}\0", validate::queue_name("page_token", token)?),
+            token => format!("{}\0", parse_field("page_token", token)?),
         });
         let mut schedules = Vec::<proto::Schedule>::new();
         let mut bytes = 0;
@@ -142,7 +142,7 @@ impl Services {
                 .schedules(PageRequest { from: first, count: LIST_BATCH_SIZE }, queue.clone())
                 .await?;
             for (name, schedule) in page.items {
-                if !caller.identity.allows(Permission::Manage, schedule.spec.queue.as_str()) {
+                if !caller.identity.allows(Permission::Read, schedule.spec.queue.as_str()) {
                     continue;
                 }
                 let schedule = to_proto(&name, schedule);
@@ -178,32 +178,35 @@ impl Services {
     async fn authorized_schedule(
         &mut self,
         caller: &Caller,
+        permission: Permission,
         name: &ScheduleName,
     ) -> Result<CronSchedule, Status> {
         let schedule = self.broker.schedule(name.clone()).await?;
-        self.authorize_schedule(caller, name, schedule)
+        self.authorize_schedule(caller, permission, name, schedule)
     }
 
     fn authorize_schedule(
         &mut self,
         caller: &Caller,
+        permission: Permission,
         name: &ScheduleName,
         schedule: CronSchedule,
     ) -> Result<CronSchedule, Status> {
         if !caller.can_see(&schedule.spec.queue) {
             return Err(BrokerError::NoSchedule(name.clone()).into());
         }
-        self.authorize_target(caller, name, &schedule.spec.queue)?;
+        self.authorize_target(caller, permission, name, &schedule.spec.queue)?;
         Ok(schedule)
     }
 
     fn authorize_target(
         &mut self,
         caller: &Caller,
+        permission: Permission,
         name: &ScheduleName,
         queue: &QueueName,
     ) -> Result<(), Status> {
-        let result = self.authorize(caller, &[Permission::Manage], queue);
+        let result = self.authorize(caller, &[permission], queue);
         caller.audit.set_object(name.as_str());
         result
     }
@@ -229,7 +232,7 @@ impl Services {
                 "a schedule cannot publish to a queue whose name ends in .dead; choose another queue";
             return Err(InvalidField::new("spec.queue", problem).into());
         }
-        self.authorize_target(caller, name, &queue)?;
+        self.authorize_target(caller, Permission::Manage, name, &queue)?;
         let time_zone = if time_zone.is_empty() { "UTC".to_owned() } else { time_zone };
         Self::check_times(&cron, &time_zone)?;
         let missed = match proto::MissedPolicy::try_from(missed) {
@@ -290,9 +293,12 @@ impl Services {
     }
 }
 
+fn parse_field(field: &str, name: &str) -> Result<ScheduleName, InvalidField> {
+    name.parse().map_err(|error: NameError| InvalidField::new(field, error.to_string()))
+}
+
 fn parse_name(caller: &Caller, name: &str) -> Result<ScheduleName, Status> {
-    let name: ScheduleName =
-        name.parse().map_err(|error: NameError| InvalidField::new("name", error.to_string()))?;
+    let name = parse_field("name", name)?;
     caller.enter(name.as_str(), name.namespace())?;
     Ok(name)
 }

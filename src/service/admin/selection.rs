@@ -106,7 +106,7 @@ impl Selector {
             && (self.group_id.is_empty() || has_failed || dead_letter_source(content).is_some())
             && (!self.failed || has_failed && peeked.state != MessageState::Leased)
             && (self.source.is_none() || self.source == source_of(peeked, queue))
-            && (self.kind.is_empty() || self.kind == content.id_and_kind().1)
+            && (self.kind.is_empty() || self.kind == content.kind())
             && self.attributes.iter().all(|(key, value)| attribute(&message, key).as_ref() == Some(value))
             && (self.id.is_empty() || self.id == content.id_and_kind().0)
             && (self.source_sequences.is_empty() || self.has_source_sequence_of(content))
@@ -200,6 +200,12 @@ pub(super) struct Step {
     pub(super) matches: Vec<PeekedMessage>,
 }
 
+/// The queue that a request names, and the permission that the caller has been found to have on it.
+pub(super) struct Scope {
+    pub(super) queue: QueueName,
+    permission: Permission,
+}
+
 /// The part of a scan that one call runs.
 pub(super) struct Scan {
     queue: QueueName,
@@ -214,25 +220,27 @@ pub(super) struct Scan {
 }
 
 impl Services {
-    /// Authorizes, audits and validates the two fields with which a request selects messages.
+    /// Authorizes, audits and validates the two fields with which a request selects messages. `permission` is what
+    /// the call needs on each queue that it scans.
     pub(super) fn authorize_selector(
         &mut self,
         caller: &Caller,
+        permission: Permission,
         queue: &str,
         selector: Option<proto::MessageSelector>,
-    ) -> Result<(QueueName, Selector), Status> {
+    ) -> Result<(Scope, Selector), Status> {
         let queue = validate::queue_name("queue", queue)?;
-        self.authorize(caller, &[Permission::Manage], &queue)?;
+        self.authorize(caller, &[permission], &queue)?;
         let selector = selector.unwrap_or_default();
         caller.audit.set_request(&[audit::selector(&selector)]);
-        Ok((queue, Selector::parse(selector, self.limits.batch_items)?))
+        Ok((Scope { queue, permission }, Selector::parse(selector, self.limits.batch_items)?))
     }
 
     /// Starts a scan, or continues it at `resumed`.
     pub(super) async fn scan(
         &mut self,
         caller: &Caller,
-        queue: QueueName,
+        Scope { queue, permission }: Scope,
         selector: Selector,
         resumed: Option<Cursor>,
     ) -> Result<Scan, Status> {
@@ -247,7 +255,7 @@ impl Services {
         let mut dead_letters = None;
         let needs_dead_letters = is_source || place == Place::DeadLetterQueue;
         if needs_dead_letters || selector.failed && !is_listed {
-            dead_letters = match self.find_dead_letter_queue(caller, &record).await {
+            dead_letters = match self.find_dead_letter_queue(caller, permission, &record).await {
                 // The caller still gets the failures in the queue itself.
                 Err(denied) if denied.code() == Code::PermissionDenied && !needs_dead_letters => None,
                 found => found?.map(|view| view.record),
@@ -269,11 +277,11 @@ impl Services {
         })
     }
 
-    /// The named or default dead-letter queue of `source`, if it exists. The caller must be allowed to manage
-    /// it.
+    /// The named or default dead-letter queue of `source`, if it exists. The caller needs `permission` on it.
     async fn find_dead_letter_queue(
         &mut self,
         caller: &Caller,
+        permission: Permission,
         source: &QueueRecord,
     ) -> Result<Option<QueueView>, Status> {
         let named = source.settings.dead_letter_queue.clone();
@@ -286,7 +294,7 @@ impl Services {
             Ok(_) | Err(BrokerError::NoQueue(_)) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        self.authorize(caller, &[Permission::Manage], &name)?;
+        self.authorize(caller, &[permission], &name)?;
         Ok(Some(view))
     }
 }

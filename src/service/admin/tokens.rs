@@ -169,10 +169,14 @@ fn parse_grant((index, grant): (usize, proto::Grant)) -> Result<Grant, InvalidFi
     let permission = match proto::Permission::try_from(grant.permission) {
         Ok(proto::Permission::Publish) => Permission::Publish,
         Ok(proto::Permission::Consume) => Permission::Consume,
+        Ok(proto::Permission::Read) => Permission::Read,
         Ok(proto::Permission::Manage) => Permission::Manage,
         Ok(proto::Permission::Admin) => Permission::Admin,
         Ok(proto::Permission::Unspecified) | Err(_) => {
-            return Err(InvalidField::new(field("permission"), "must be PUBLISH, CONSUME, MANAGE or ADMIN"));
+            return Err(InvalidField::new(
+                field("permission"),
+                "must be PUBLISH, CONSUME, READ, MANAGE or ADMIN",
+            ));
         }
     };
     if permission == Permission::Admin && !matches!(grant.queue_pattern.as_str(), "" | "*") {
@@ -190,6 +194,7 @@ pub(super) fn grant_to_proto(grant: &Grant) -> proto::Grant {
     let permission = match grant.permission {
         Permission::Publish => proto::Permission::Publish,
         Permission::Consume => proto::Permission::Consume,
+        Permission::Read => proto::Permission::Read,
         Permission::Manage => proto::Permission::Manage,
         Permission::Admin => proto::Permission::Admin,
     };

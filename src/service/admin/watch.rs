@@ -163,7 +163,8 @@ fn queue_report(
     at: Timestamp,
     clock: &ClockView,
 ) -> proto::QueueReport {
-    let mut stats = wire::queue_stats(row.depth, row.consumers, row.circuit, row.waiting_keys, clock);
+    let mut stats =
+        wire::queue_stats(row.depth, row.consumers, row.circuit, row.waiting_keys, row.holds, clock);
     stats.oldest_published_at = row.oldest.map(|at| wire::timestamp(clock.wall(at)));
     let baseline = previous.and_then(|previous| {
         // The counters of a queue created since the previous report start at zero.
@@ -199,6 +200,7 @@ mod tests {
 
     fn row(published: u64) -> StatsRow {
         StatsRow {
+            holds: Default::default(),
             id: QueueId(1),
             name: "q".parse().unwrap(),
             origin: bbq_types::QueueOrigin::User,

@@ -84,15 +84,17 @@ impl Services {
         if view.record.settings.paused {
             return Ok(depth.leased);
         }
-        let active = depth.ready + depth.leased;
+        let active = depth.ready - view.holds.paused_messages + depth.leased;
         // Without active messages, the blocked ones wait for a delay or a backoff, and need no worker yet.
         Ok(if active == 0 { 0 } else { active + depth.blocked })
     }
 
     /// The age of the oldest message that waits for a consumer, in seconds. 0 if there is none, or if the
-    /// queue is paused, because more workers would receive nothing.
+    /// queue is paused, because more workers would receive nothing. Also 0 while the message may be of a paused kind or
+    /// key; the backlog then decides alone.
     async fn oldest_age_seconds(&self, queue: &QueueName) -> Result<u64, Status> {
-        if self.broker.show(queue.clone()).await?.record.settings.paused {
+        let view = self.broker.show(queue.clone()).await?;
+        if view.record.settings.paused || view.holds.paused_messages > 0 {
             return Ok(0);
         }
         let oldest = self.broker.oldest(queue.clone(), Waiting::ForConsumer).await?;
@@ -118,6 +120,8 @@ fn workers_max(view: &QueueView, now: Timestamp) -> u64 {
     if settings.ordering == Ordering::ByKey
         || settings.max_in_flight_per_key.is_some()
         || settings.rate_limit.is_some()
+        || settings.rate_limit_per_key.is_some()
+        || view.holds.rates > 0
     {
         let has_idle_worker = view.consumers > leased;
         workers = if has_idle_worker { leased + 1 } else { (2 * leased).max(1) };

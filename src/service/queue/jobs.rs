@@ -7,7 +7,8 @@ use std::collections::HashMap;
 
 use bbq_api::is_server_attribute;
 use bbq_broker::{
-    Cancellation, ClockView, JobRef, JobState, JobStatus, Results, Settlement, WaitFor, dead_letter_attribute,
+    Cancellation, ClockView, DeadLetterAttributes, JobRef, JobState, JobStatus, Results, Settlement, WaitFor,
+    dead_letter_attribute,
 };
 use bbq_types::{
     AckResult, Content, Millis, OutcomeKind, PROGRESS_BYTES_MAX, QueueName, RESULT_BYTES_MAX, Receipt,
@@ -31,15 +32,22 @@ const RETRY_AFTER_HANDOVER: Millis = Millis(20);
 const READ_TRIES_MAX: usize = 3;
 
 impl Services {
-    fn authorize_job(&mut self, caller: &Caller, queue: &str, id: String) -> Result<JobRef, Status> {
+    /// `for_any_job` is the permission for the jobs of other publishers.
+    fn authorize_job(
+        &mut self,
+        caller: &Caller,
+        for_any_job: Permission,
+        queue: &str,
+        id: String,
+    ) -> Result<JobRef, Status> {
         let queue = validate::queue_name("queue", queue)?;
-        self.authorize(caller, &[Permission::Publish, Permission::Manage], &queue)?;
+        self.authorize(caller, &[Permission::Publish, for_any_job], &queue)?;
         let hash = validate::hash_id("id", &id, ID_BYTES_MAX)?;
         let hash = hash.ok_or_else(|| {
             InvalidField::new("id", "is required; use the id that the message was published with")
         })?;
         let only_if_published_by =
-            (!caller.can_manage(&queue)).then(|| digest::of_publisher(&caller.identity.name));
+            (!caller.can(for_any_job, &queue)).then(|| digest::of_publisher(&caller.identity.name));
         Ok(JobRef { queue, id, hash: hash.into(), only_if_published_by })
     }
 
@@ -48,7 +56,7 @@ impl Services {
         caller: &Caller,
         request: proto::GetMessageRequest,
     ) -> Result<Response<proto::GetMessageResponse>, Status> {
-        let job = self.authorize_job(caller, &request.queue, request.id)?;
+        let job = self.authorize_job(caller, Permission::Read, &request.queue, request.id)?;
         let wait = validate::wait(request.wait)?;
         let (status, pause) = self.await_status(caller, &job, wait, request.version).await?;
         let retry_after = pause.map(wire::duration);
@@ -65,8 +73,12 @@ impl Services {
             };
             return self.large_page(caller, build).await;
         }
-        // The status is still useful without its error text, so this read may fail.
-        let permit = if lacks_error(&status) { self.read_permit(caller).ok() } else { None };
+        // The status is still useful without the errors that only its dead letter has, so this read may fail.
+        let permit = if lacks_error(&status) || is_dead_after_retries(&status) {
+            self.read_permit(caller).ok()
+        } else {
+            None
+        };
         let content = match permit {
             Some(_permit) => self.read_message(&status).await.unwrap_or_default(),
             None => None,
@@ -126,8 +138,14 @@ impl Services {
             status.location.take().filter(|(queue, _)| status.is_finished() && is_visible(queue));
         let (dead_letter_queue, dead_letter_sequence) =
             dead_letter.map_or_default(|(queue, sequence)| (queue.to_string(), sequence.0));
+        let has_moved = status.is_finished() && status.earlier_errors.is_empty();
+        let mut status = status_to_proto(status, self.broker.clock());
+        if has_moved && let Some(content) = content {
+            status.earlier_errors =
+                wire::earlier_errors_of_dead_letter(&DeadLetterAttributes::of(&content.message()));
+        }
         proto::GetMessageResponse {
-            status: Some(status_to_proto(status, self.broker.clock())),
+            status: Some(status),
             dead_letter_queue,
             dead_letter_sequence,
             ..proto::GetMessageResponse::default()
@@ -173,7 +191,7 @@ impl Services {
         caller: &Caller,
         request: proto::CancelMessageRequest,
     ) -> Result<proto::CancelMessageResponse, Status> {
-        let job = self.authorize_job(caller, &request.queue, request.id)?;
+        let job = self.authorize_job(caller, Permission::Manage, &request.queue, request.id)?;
         // A cancel takes effect even if its caller hangs up, so it is audited until it is known to be harmless.
         if job.only_if_published_by.is_none() {
             caller.audit.set_request(&[audit::labelled("id", &job.id)]);
@@ -210,10 +228,14 @@ fn lacks_error(status: &JobStatus) -> bool {
         && status.last_error.as_deref().is_none_or(str::is_empty)
 }
 
+fn is_dead_after_retries(status: &JobStatus) -> bool {
+    matches!(status.state, JobState::Finished { kind: OutcomeKind::DeadLettered, .. }) && status.attempts > 1
+}
+
 /// The server's attributes include the name and address of a worker, which a mere publisher may not see.
 fn visible_message(caller: &Caller, job: &JobRef, content: &Content) -> Option<proto::Message> {
     let mut message = proto::Message::decode(content.message()).ok()?;
-    if !caller.can_manage(&job.queue) {
+    if !caller.can(Permission::Read, &job.queue) {
         message.attributes.retain(|key, _| !is_server_attribute(key));
     }
     Some(message)
@@ -229,6 +251,8 @@ pub(super) fn status_to_proto(status: JobStatus, clock: &ClockView) -> proto::Me
         started_at,
         attempts,
         last_error,
+        earlier_errors,
+        pause,
         progress,
         result,
         ..
@@ -242,6 +266,16 @@ pub(super) fn status_to_proto(status: JobStatus, clock: &ClockView) -> proto::Me
         started_at: started_at.map(time),
         attempts,
         last_error: last_error.as_deref().unwrap_or_default().to_owned(),
+        earlier_errors: wire::earlier_errors(&earlier_errors, clock),
+        pause: pause.map(|(group, pause)| {
+            let (kind, fairness_key) = wire::group(group);
+            proto::Pause {
+                kind,
+                fairness_key,
+                paused_at: Some(time(pause.since)),
+                paused_until: pause.until.map(time),
+            }
+        }),
         progress,
         result_dropped: result == AckResult::Dropped,
         result: if let AckResult::Kept(result) = result { result } else { Bytes::new() },

@@ -66,7 +66,7 @@ impl Services {
         request: proto::ListOutcomesRequest,
     ) -> Result<proto::ListOutcomesResponse, Status> {
         let queue = validate::queue_name("queue", &request.queue)?;
-        self.authorize(caller, &[Permission::Manage], &queue)?;
+        self.authorize(caller, &[Permission::Read], &queue)?;
         let page_size =
             validate::bounded("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)? as usize;
         let filter = Filter::parse(&request)?;

@@ -77,7 +77,7 @@ impl Services {
         let clock = self.broker.clock();
         Publisher {
             token_name: &caller.identity.name,
-            may_manage: matches!(target, Target::Queue(queue) if caller.can_manage(queue)),
+            may_manage: matches!(target, Target::Queue(queue) if caller.can(Permission::Manage, queue)),
             now: clock.wall(clock.now()),
         }
     }

@@ -194,6 +194,7 @@ impl Ledger {
         let dead_letters = peek(handle, &self.dead_letters).await;
         let name = self.queue.name.clone();
         let moves = dead_letters.values().map(|PeekedMessage { message, sub_queue, .. }| MessageMove {
+            body: None,
             message: message.clone(),
             sub_queue: *sub_queue,
             to: name.clone(),

@@ -455,6 +455,8 @@ pub fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, setti
         SettingsField::OutcomeRetention => {}
         // `Plan::with_max_in_flight` draws it.
         SettingsField::MaxInFlight => {}
+        // `Plan::with_holds` draws it.
+        SettingsField::RateLimitPerKey => {}
         SettingsField::DeadLetterExpired => {
             settings.dead_letter_expired = !settings.discard_dead_letters && rng.random_ratio(1, 3);
         }

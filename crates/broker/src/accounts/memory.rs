@@ -25,7 +25,7 @@ const LOOK_AHEAD_RESERVE_MAX: u64 = (100_000 * BLOCKED_BYTES * 64).div_ceil(45);
 pub enum Pool {
     /// Leased messages, and the streams and calls that hold them.
     Leases,
-    /// Blocked messages, and the waiting retries of ordered queues.
+    /// Blocked messages, the waiting retries of ordered queues, and the rates of fairness keys.
     LookAhead,
     /// The records of pages, and of the publishes that a queue's `delay` holds back.
     Pages,

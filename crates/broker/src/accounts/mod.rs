@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bbq_engine::{BLOCKED_BYTES, Engine, Queue, TOMBSTONE_BYTES, TRACKED_BYTES, queue_bytes};
+use bbq_engine::{BLOCKED_BYTES, Engine, Queue, RATE_KEY_BYTES, TOMBSTONE_BYTES, TRACKED_BYTES, queue_bytes};
 use bbq_store::IdUsages;
 use bbq_types::{
     NamespaceQuota, NamespaceQuotas, QueueId, QueueRecord, Reloadable, RowKind, remaining_queue_share,
@@ -50,6 +50,13 @@ pub struct Capacity {
     /// blocked messages nor waiting retries. At 0, a BY_KEY queue must take no untracked message, because it
     /// may have to be blocked, or fail.
     pub look_ahead: u64,
+}
+
+impl Capacity {
+    /// How many more fairness keys may have the state of a rate. Those share the memory for blocked messages.
+    pub(crate) fn rates(self) -> u64 {
+        self.look_ahead.saturating_mul(BLOCKED_BYTES / RATE_KEY_BYTES)
+    }
 }
 
 /// A namespace's use of the disk, in bytes.

@@ -54,6 +54,9 @@ impl Explanation {
             QueueEvent::Failed { kind: FailureKind::Nack, .. } => ("attempt", "failed"),
             QueueEvent::Failed { kind: FailureKind::Timeout, .. } => ("attempt", "ran out of time"),
             QueueEvent::Failed { kind: FailureKind::Crash, .. } => ("attempt", "ended with a worker's crash"),
+            QueueEvent::Failed { kind: FailureKind::Unhandled, .. } => {
+                ("job", "got put back for another worker")
+            }
             QueueEvent::ConsumerLeft(_) => ("worker", "disconnected"),
             QueueEvent::DeadLettered => ("message", "moved to the dead-letter queue"),
             QueueEvent::Removed(RemovalReason::Expired) => ("message", "expired"),

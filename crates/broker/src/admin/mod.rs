@@ -6,7 +6,7 @@
 pub(super) mod consumers;
 pub(super) mod explain;
 pub(super) mod explanation;
-
+pub(super) mod holds;
 pub(super) mod peek;
 mod redrive_mark;
 pub(super) mod tokens;
@@ -20,14 +20,14 @@ use bbq_engine::{CreateCheck, Depth, Outcome, Queue, TOMBSTONE_BYTES, Updated, q
 use bbq_store::Pressure;
 use bbq_types::{
     ClusterVersion, Command, DeliveryStatus, FoundIds, IdClaim, Labels, MessageRef, MoveEntry, MoveKind,
-    MoveTarget, QueueId, QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence, SettingsField,
-    SubQueue, Timestamp,
+    MoveTarget, Ordering, QueueId, QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence,
+    SettingsField, SubQueue, Timestamp,
 };
 use std::collections::BTreeSet;
 
 use super::batch::Batch;
 use super::error::BrokerError;
-use super::maintenance::attributes::content_for_move;
+use super::maintenance::attributes::{content_for_move, with_body};
 use super::overflow::Incoming;
 use super::state::State;
 use super::types::{
@@ -79,6 +79,7 @@ pub(crate) fn create(
             activity: Activity::default(),
             is_dead_letter_queue: false,
             waiting_keys: 0,
+            holds: Default::default(),
             has_damage: false,
         }),
         RunMode::Real => {
@@ -148,6 +149,10 @@ pub(crate) fn update(
     let settings = patch.apply_to(&previous);
     settings.check().map_err(BrokerError::Settings)?;
     check_version(&settings, state.engine().version())?;
+    if settings.ordering != Ordering::Unordered && queue.holds().any(|(_, hold)| hold.is_in_force(batch.now))
+    {
+        return Err(BrokerError::HasHolds(name));
+    }
     let labels = queue.record().labels.changed(&patch.labels).map_err(BrokerError::Labels)?;
     let has_new_labels = labels != queue.record().labels;
     match state.engine().check_update(queue, &settings) {
@@ -196,7 +201,7 @@ pub(crate) fn move_messages(
     let now = state.engine().record().clock_offset.wall(batch.now);
     for planned in messages {
         let keys = jobs::MoveKeys::of(state, &planned);
-        let MessageMove { message, sub_queue, to: target, .. } = planned;
+        let MessageMove { message, sub_queue, to: target, body, .. } = planned;
         let sequence = message.sequence;
         let size = message.content.size();
         if !state.engine().queue(source).is_some_and(|queue| still_exists(queue, sub_queue, sequence)) {
@@ -220,6 +225,10 @@ pub(crate) fn move_messages(
         }
         let content =
             content_for_move(&message, IdClaim::Keep, redrive_mark::attributes(&message, queue, now));
+        let content = match body {
+            Some(body) => with_body(&content, &body),
+            None => content,
+        };
         // A pending dead letter already counts towards the limits of its own queue.
         if id != source
             && let Err(limit) = incoming.entry(id).or_default().try_add(queue, content.size())

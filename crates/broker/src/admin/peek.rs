@@ -143,7 +143,7 @@ pub(crate) fn plan_failed(
     bytes_max: usize,
 ) -> PendingPeek {
     let Page { items: hits, next } = page_of_tracked(queue, page_request, |sequence, state| {
-        (state.is_dead() || state.last_failure().is_some() && state.lease().is_none()).then(|| {
+        (state.has_failed() && state.lease().is_none()).then(|| {
             let message =
                 lookup_in_memory(store, SubQueueId::new(queue.record().id, state.sub_queue), sequence);
             let hit = PeekHit::tracked(sequence, state.clone());

@@ -554,6 +554,10 @@ pub(crate) fn put(
     if Timetable::is_interval(&spec.cron) && current < INTERVALS_SINCE {
         return Err(BrokerError::VersionTooLow { feature: "@every", required: INTERVALS_SINCE, current });
     }
+    if current < name.required_version() {
+        let required = name.required_version();
+        return Err(BrokerError::VersionTooLow { feature: "a ':' in a schedule's name", required, current });
+    }
     // A schedule whose queue is gone can still be paused.
     if replaces.is_none_or(|old| (&old.queue, &old.message) != (&spec.queue, &spec.message)) {
         publish::check_envelopes(state.queue_by_name(&spec.queue)?, std::slice::from_ref(&spec.message))?;

@@ -16,6 +16,10 @@ pub(crate) enum Blocked {
     Suspects,
     /// The fairness keys of the ready messages are at `max_in_flight_per_key`.
     KeyLimit,
+    /// The kinds or keys of the ready messages are paused, or wait for their rate.
+    Held,
+    /// The queue's namespace has no memory for the rate of a further key.
+    RateMemory,
     /// A BY_KEY queue has no memory to skip further busy or failing keys.
     LookAhead,
     /// Messages must be set aside, and the pager has to make room for them.
@@ -45,13 +49,14 @@ impl Blocked {
     /// timer.
     pub(super) fn wake(self) -> Option<Wake> {
         match self {
-            Self::LookAhead | Self::LeaseMemory => Some(Wake::Memory),
+            Self::LookAhead | Self::RateMemory | Self::LeaseMemory => Some(Wake::Memory),
             Self::Pager => Some(Wake::Pager),
             Self::Checkpoint => Some(Wake::Checkpoint),
             Self::NoneReady
             | Self::Order
             | Self::Suspects
             | Self::KeyLimit
+            | Self::Held
             | Self::Disk
             | Self::NoConsumer
             | Self::Paused

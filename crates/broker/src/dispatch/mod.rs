@@ -1,7 +1,8 @@
 //! Delivery: leases ready messages to consumers, usually in the same log entry that made them ready.
 //!
 //! The [`Dispatcher`] runs passes over a queue until one finds nothing to do, and the queue then waits for the
-//! reason of that pass. `pass` decides, `lane` finds the messages, `ring` chooses their consumers, `read_ahead`
+//! reason of that pass. `pass` decides, `lane` finds the messages, `groups` applies
+//! the limits of their kinds and keys, `ring` chooses their consumers, `read_ahead`
 //! fetches bodies from disk, `delivery` hands them to the transport, `streams` handles consumers that connect
 //! or disconnect, and `heartbeat` what workers report.
 //!
@@ -11,6 +12,7 @@ pub(super) mod blocked;
 mod buffer;
 pub(super) mod consumers;
 pub(super) mod delivery;
+mod groups;
 pub(super) mod heartbeat;
 mod lane;
 mod pass;
@@ -31,8 +33,8 @@ use bbq_engine::{Depth, GrantedLease, Outcome, Queue};
 use bbq_raft::replica::Replica;
 use bbq_store::Pressure;
 use bbq_types::{
-    Attempt, Command, LeaseOwner, LeaseTerms, MessageRef, Millis, QueueId, REASON_DISK_DAMAGE, Receipt,
-    STARTS_SINCE, Timestamp,
+    Attempt, Command, FairnessKey, LeaseOwner, LeaseTerms, MessageRef, Millis, QueueId, REASON_DISK_DAMAGE,
+    Receipt, STARTS_SINCE, Sequence, Timestamp,
 };
 
 use self::blocked::Blocked;
@@ -129,6 +131,7 @@ impl Dispatcher {
         id: QueueId,
     ) -> Blocked {
         let mut needs = BTreeSet::new();
+        let mut retry_at;
         let blocked = loop {
             let (mut plan, blocked) = self.plan(state, batch, pager, id);
             if plan.has_waiting_suspect {
@@ -136,6 +139,7 @@ impl Dispatcher {
                 state.waits_mut().block(Work::Dispatch, id, Wake::SuspectReleased);
             }
             needs.append(&mut plan.needs);
+            retry_at = plan.retry_at;
             for &lane in &plan.paged_lanes {
                 pager.supply(id, lane);
             }
@@ -177,7 +181,11 @@ impl Dispatcher {
         let throttle_end =
             if let Blocked::Throttled(throttle) = blocked { Some(throttle.until) } else { None };
         let pause_end = state.consumers().ring(id).and_then(ring::ConsumerRing::next_deadline);
-        let wake_at = [grace_end, throttle_end, pause_end].into_iter().flatten().min();
+        // A pause without an end needs no timer.
+        let lane_wake = state.engine().queue(id).and_then(Queue::next_lane_wake);
+        let hold_end = retry_at.into_iter().chain(lane_wake).min();
+        let hold_end = hold_end.filter(|&at| at < Timestamp(u64::MAX) && state.consumer_count(id) > 0);
+        let wake_at = [grace_end, throttle_end, pause_end, hold_end].into_iter().flatten().min();
         state.waits_mut().set_timer(Work::Dispatch, id, wake_at);
         blocked
     }
@@ -205,6 +213,10 @@ impl Dispatcher {
                 "busy or failing ordering keys are stalling this queue: its namespace has used up its share of \
                  the memory for blocked messages and retries; settle or delete some, or raise `memory`"
             }
+            Blocked::RateMemory => {
+                "new fairness keys wait: the queue's namespace has used up its share of the memory for the rates \
+                 of keys; choose a rate with a shorter period, or raise `memory`"
+            }
             _ => return,
         };
         if let Some(queue) = state.engine().queue(id)
@@ -216,6 +228,7 @@ impl Dispatcher {
     }
 
     fn plan(&self, state: &mut State, batch: &Batch, pager: &Pager, id: QueueId) -> (Plan, Blocked) {
+        state.wake_lanes(id, batch.now);
         let room = Room { capacity: state.accounts().capacity(id), is_pager_behind: pager.is_behind(state) };
         let (Replica { engine, store, .. }, consumers) = state.replica_and_consumers();
         let Some((queue, ring)) = engine.queue(id).zip(consumers.ring_mut(id)) else {
@@ -266,6 +279,7 @@ impl Dispatcher {
         if !plan.lost.is_empty() {
             self.dead_letter_lost(state, batch, id, std::mem::take(&mut plan.lost));
         }
+        let sleeps = std::mem::take(&mut plan.sleeps);
         if !plan.candidates.is_empty() {
             // The body of a message that is set aside stays, because it is often needed again soon.
             let leased =
@@ -274,6 +288,7 @@ impl Dispatcher {
                 .remove(id, leased.map(|(_, (sub_queue, message))| (*sub_queue, message.sequence)));
             apply_leases(state, batch, id, plan);
         }
+        state.put_lanes_to_sleep(id, &sleeps);
     }
 }
 
@@ -283,7 +298,7 @@ impl Dispatcher {
 /// the queue is ordered, it makes the lease final instead, which holds back the next message. Any other stream gets
 /// a final lease. A Receive call needs no flow control, so its messages are acked at once.
 fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
-    let Plan { owners, candidates, messages, .. } = plan;
+    let Plan { owners, candidates, messages, charges, .. } = plan;
     let Some(queue) = state.engine().queue(id) else { return };
     let at_most_once = queue.at_most_once();
     let takes_starts = at_most_once && queue.is_ordered() && state.engine().version() >= STARTS_SINCE;
@@ -306,10 +321,9 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
         })
         .collect();
     let outcome = state.apply(batch, Command::Lease { queue: id, terms, candidates: candidates.clone() });
-    let mut granted = match outcome {
-        Outcome::Leased(granted) => granted.into_iter().peekable(),
-        _ => Vec::new().into_iter().peekable(),
-    };
+    let granted = if let Outcome::Leased(granted) = outcome { granted } else { Vec::new() };
+    charge_rates(state, batch, id, charges, &granted);
+    let mut granted = granted.into_iter().peekable();
     let epoch = state.engine().record().epoch;
     let mut delivered = 0;
     let mut redelivered = 0;
@@ -380,6 +394,23 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
             state.consumers_mut().deliver(batch, owner, deliveries);
         }
     }
+}
+
+/// Logs those of a plan's `charges` whose messages the engine has leased.
+fn charge_rates(
+    state: &mut State,
+    batch: &mut Batch,
+    queue: QueueId,
+    charges: Vec<(Sequence, FairnessKey)>,
+    granted: &[GrantedLease],
+) {
+    if charges.is_empty() {
+        return;
+    }
+    let granted: BTreeSet<_> = granted.iter().map(|lease| lease.sequence).collect();
+    let groups =
+        charges.into_iter().filter(|(sequence, _)| granted.contains(sequence)).map(|(_, group)| group);
+    state.apply(batch, Command::ChargeRates { queue, groups: groups.collect() });
 }
 
 /// Whether no message, publisher or timeout of `queue` waits for an ack.

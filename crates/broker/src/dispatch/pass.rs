@@ -3,8 +3,8 @@
 //!
 //! Higher priorities go first. Within a priority, the common lane and the key lanes take turns, one message
 //! each, and suspects go before or after them, in turns. A message that cannot be delivered for a reason of its own is *set aside*, so
-//! that it holds up no other: behind its ordering key, in the lane of its fairness key, or with the suspects. A
-//! Receive call is filled from one ordering key before the next; see `upcoming`.
+//! that it holds up no other: behind its ordering key, in a lane of its fairness key or kind (see `groups`), or with
+//! the suspects. A Receive call is filled from one ordering key before the next; see `upcoming`.
 //!
 //! Invariants:
 //! - A pass changes nothing but the consumers' credit, and never waits for the disk.
@@ -18,11 +18,12 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use bbq_engine::{Eligibility, Engine};
 use bbq_types::{
     Epoch, FairnessKey, Lane, LaneKind, LeaseCandidate, LeaseOwnerId, MessageRef, OrderingKey, Position,
-    Priority, Sequence, StoredMessage, SubQueue,
+    Priority, Sequence, StoredMessage, SubQueue, Timestamp,
 };
 
 use super::blocked::Blocked;
 use super::buffer::{FOLLOWERS_MAX, Need};
+use super::groups::{Groups, Verdict, Wait};
 use super::lane::{Found, LaneReader, Next, Sources};
 use super::ring::{ConsumerRing, EligibleConsumers};
 use super::selector::ConsumerSelector;
@@ -57,11 +58,20 @@ pub(super) struct Plan {
     pub(super) paged_lanes: Vec<Lane>,
     /// Whether no worker could take a suspect, even if the pass has ended for another reason.
     pub(super) has_waiting_suspect: bool,
+    /// The rates that each candidate counts against, if the engine leases it.
+    pub(super) charges: Vec<(Sequence, FairnessKey)>,
+    /// The key lanes that can deliver nothing before a time.
+    pub(super) sleeps: Vec<(Lane, Timestamp)>,
+    /// The earliest time for which a lane waits that cannot sleep.
+    pub(super) retry_at: Option<Timestamp>,
 }
 
 impl Plan {
     pub(super) fn is_empty(&self) -> bool {
-        self.candidates.is_empty() && self.expired.is_empty() && self.lost.is_empty()
+        self.candidates.is_empty()
+            && self.expired.is_empty()
+            && self.lost.is_empty()
+            && self.sleeps.is_empty()
     }
 
     /// Returns the credit of a plan that is not applied.
@@ -107,8 +117,7 @@ struct Pass<'a> {
     plan: Plan,
     /// The index of each consumer in `Plan::owners`.
     owner_indexes: HashMap<LeaseOwnerId, u32>,
-    /// The leases of each fairness key so far, if the queue limits them.
-    leases_by_key: HashMap<FairnessKey, u32>,
+    groups: Groups<'a>,
     /// For each ordering key so far, the consumer that may get its next message, if any may.
     owner_by_key: HashMap<OrderingKey, Option<LeaseOwnerId>>,
     upcoming: Upcoming,
@@ -139,7 +148,7 @@ pub(super) fn plan_pass(
         fifo_barrier: queue.fifo_barrier(),
         plan: Plan::default(),
         owner_indexes: HashMap::new(),
-        leases_by_key: HashMap::new(),
+        groups: Groups::new(queue, sources.now, room.capacity.rates()),
         owner_by_key: HashMap::new(),
         upcoming: Upcoming::default(),
         stalled: Blocked::NoneReady,
@@ -176,6 +185,10 @@ impl<'a> Pass<'a> {
         if queue.settings().max_in_flight_per_key.is_some() && queue.has_tracked_ready(priority) {
             // The lanes of keys at their limit get no turn, so nothing above has met them.
             self.stall(Blocked::KeyLimit);
+        }
+        if queue.next_lane_wake().is_some() {
+            // Nor do the lanes that sleep.
+            self.stall(Blocked::Held);
         }
         // A lower priority must not overtake messages that are merely on their way.
         if self.stalled >= Blocked::Pager { Break(self.stalled) } else { Continue(()) }
@@ -268,6 +281,18 @@ impl<'a> Pass<'a> {
         Step::LaneEnded
     }
 
+    /// Ends a lane whose next message waits for its kind or key.
+    fn wait_for_group(&mut self, lane: Lane, wait: Wait) -> Step {
+        match (wait.end(), lane.kind) {
+            (Some(until), LaneKind::Key(_)) => self.plan.sleeps.push((lane, until)),
+            (Some(until), _) => {
+                self.plan.retry_at = Some(self.plan.retry_at.map_or(until, |at| at.min(until)))
+            }
+            (None, _) => {}
+        }
+        self.stall(wait.reason())
+    }
+
     fn wait_for_disk(&mut self, need: Option<Need>) -> Step {
         self.plan.needs.extend(need);
         self.on_disk += 1;
@@ -281,8 +306,8 @@ impl<'a> Pass<'a> {
     fn step(&mut self, reader: &mut LaneReader<'a>) -> Flow<Step> {
         let queue = self.sources.queue;
         let lane = reader.lane;
-        if matches!(lane.kind, LaneKind::Key(key) if !self.has_key_credit(key)) {
-            return Continue(self.stall(Blocked::KeyLimit));
+        if let Some(wait) = self.groups.wait_of_lane(lane) {
+            return Continue(self.wait_for_group(lane, wait));
         }
         let next = reader.next();
         if matches!(next, Next::End) {
@@ -358,12 +383,6 @@ impl<'a> Pass<'a> {
         Continue(Step::Passed)
     }
 
-    fn has_key_credit(&self, key: FairnessKey) -> bool {
-        let queue = self.sources.queue;
-        queue.settings().max_in_flight_per_key.is_none()
-            || queue.key_credit(key) > self.leases_by_key.get(&key).copied().unwrap_or(0)
-    }
-
     /// Chooses a consumer for a message that any eligible consumer may get.
     fn assign(&mut self, found: &Found) -> Option<LeaseOwnerId> {
         let queue = self.sources.queue;
@@ -396,16 +415,16 @@ impl<'a> Pass<'a> {
     /// Leases or sets aside a message of an unordered or FIFO queue.
     fn offer(&mut self, lane: Lane, found: Found) -> Flow<Step> {
         let queue = self.sources.queue;
-        let key = if queue.is_ordered() { None } else { found.message.content.fairness_key() };
-        if let Some(key) = key.filter(|&key| !self.has_key_credit(key)) {
-            let Some(lane_key) = queue.lane_to_set_aside(lane, key) else {
-                return Continue(self.stall(Blocked::KeyLimit));
-            };
-            if self.room.is_pager_behind {
-                return Continue(self.stall(Blocked::Pager));
+        let membership = self.groups.of(&found.message.content);
+        match self.groups.judge(lane, membership) {
+            Verdict::Lease => {}
+            Verdict::SetAside(_) if self.room.is_pager_behind => return Continue(self.stall(Blocked::Pager)),
+            Verdict::SetAside(lane_key) => {
+                self.add(None, Keys::Fairness(Some(lane_key)), found);
+                return Continue(Step::Passed);
             }
-            self.add(None, Keys::Fairness(Some(lane_key)), found);
-            return Continue(Step::Passed);
+            Verdict::Stay(wait) => return Continue(self.wait_for_group(lane, wait)),
+            Verdict::NoMemory => return Continue(self.stall(Blocked::RateMemory)),
         }
         let Some(lease_owner) = self.assign(&found) else {
             return match lane.kind {
@@ -417,12 +436,8 @@ impl<'a> Pass<'a> {
                 _ => Continue(self.stall(Blocked::Suspects)),
             };
         };
-        if queue.settings().max_in_flight_per_key.is_some()
-            && let Some(key) = key
-        {
-            *self.leases_by_key.entry(key).or_default() += 1;
-        }
-        self.add(Some(lease_owner), Keys::Fairness(key), found);
+        self.groups.count_lease(membership, |group| self.plan.charges.push((found.message.sequence, group)));
+        self.add(Some(lease_owner), Keys::Fairness(membership.key), found);
         Continue(Step::Leased)
     }
 

@@ -94,6 +94,7 @@ impl ConsumerRing {
         self.has_single_active = settings.single_active_consumer;
         let starts_on_arrival = settings.processing_timeout > Millis(0)
             || settings.rate_limit.is_some()
+            || queue.has_group_rates()
             || settings.max_in_flight.is_some();
         let start = if starts_on_arrival { Start::OnArrival } else { Start::Anytime };
         if std::mem::replace(&mut self.start, start) == start {

@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use bbq_engine::Queue;
 use bbq_types::{
-    AckResult, DelayCause, DeliveryState, DeliveryStatus, IdRecord, MessageOutcome, OutcomeKind, PublisherId,
-    QueueName, Sequence, Timestamp,
+    AckResult, DelayCause, DeliveryState, DeliveryStatus, EarlierError, Group, IdRecord, MessageOutcome,
+    OutcomeKind, Pause, PublisherId, QueueName, Sequence, Timestamp,
 };
 use bytes::Bytes;
+
+use crate::admin::holds::pause_of;
 
 /// Where a message is in its life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +46,10 @@ pub struct JobStatus {
     pub started_at: Option<Timestamp>,
     pub attempts: u32,
     pub last_error: Option<Arc<str>>,
+    /// Empty once the message has left its queue.
+    pub earlier_errors: Vec<EarlierError>,
+    /// The pause that keeps a waiting message from being leased.
+    pub pause: Option<(Group, Pause)>,
     pub progress: Bytes,
     pub result: AckResult,
 }
@@ -69,6 +75,8 @@ impl JobStatus {
             started_at: None,
             attempts: 0,
             last_error: None,
+            earlier_errors: Vec::new(),
+            pause: None,
             progress: Bytes::new(),
             result: AckResult::None,
         };
@@ -91,11 +99,12 @@ impl JobStatus {
         if record.outcome.is_some() {
             return Self::of_record(record);
         }
+        let pause = pause_of(queue, &record.kind, record.holder.fairness_key, now);
         let Some(tracked) = queue.delivery_state(sequence) else {
             let state = queue
                 .held_back_until(sequence)
                 .map_or(JobState::Ready, |until| JobState::Scheduled { until });
-            return Self { state, ..Self::of_record(record) };
+            return Self { state, pause, ..Self::of_record(record) };
         };
         let MessageOutcome { attempts, error, ran_for, .. } =
             MessageOutcome::new(OutcomeKind::Moved, Some(tracked), now);
@@ -103,7 +112,9 @@ impl JobStatus {
             state: state_of(tracked),
             started_at: ran_for.map(|ran_for| Timestamp(now.0.saturating_sub(ran_for.0))),
             attempts,
-            last_error: error,
+            last_error: tracked.unhandled().map(|it| Arc::clone(&it.reason)).or(error),
+            earlier_errors: tracked.earlier_errors().to_vec(),
+            pause: pause.filter(|_| tracked.lease().is_none() && !tracked.is_dead()),
             ..Self::of_record(record)
         }
     }

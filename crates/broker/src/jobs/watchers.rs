@@ -59,6 +59,13 @@ impl Watchers {
         self.waiting.clear();
     }
 
+    /// Wakes the calls that wait for any change of a message of `queue`.
+    pub(crate) fn wake_on_changes_in(&mut self, queue: QueueId) {
+        for (_, waiting) in self.waiting.range_mut((queue, Sequence(0))..=(queue, Sequence(u64::MAX))) {
+            waiting.retain(|&(wait_for, _)| wait_for == WaitFor::Outcome);
+        }
+    }
+
     pub(crate) fn progress(&self, queue: QueueId, sequence: Sequence) -> Option<&Bytes> {
         self.progress.get(&(queue, sequence))
     }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bbq_types::{Attributes, Content, Envelope, IdClaim, MessageId, QueueName, StoredMessage};
+use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
@@ -21,6 +22,19 @@ pub(crate) fn content_for_move(message: &StoredMessage, claim: IdClaim, attribut
         ..Envelope::default()
     };
     Content::new(&envelope, &replace_attributes(&message.content.message(), ATTRIBUTE_PREFIX, attributes))
+}
+
+/// Replaces the body of a message, and copies everything else.
+pub(crate) fn with_body(content: &Content, body: &Bytes) -> Content {
+    let message = content.message();
+    let mut out = Vec::new();
+    if !body.is_empty() {
+        prost::encoding::bytes::encode(BODY_FIELD, body, &mut out);
+    }
+    for (_, range) in split_fields(&message).filter(|(number, _)| *number != BODY_FIELD) {
+        out.extend_from_slice(&message[range]);
+    }
+    Content::new(&content.envelope().unwrap_or_default(), &out)
 }
 
 /// The value of the attribute `bbq-dead-letter-KEY`.
@@ -44,6 +58,14 @@ impl<'a> DeadLetterAttributes<'a> {
     pub fn get(&self, key: &str) -> Option<&'a str> {
         last_value(self.0.iter().copied(), key)
     }
+
+    /// The lines of `bbq-dead-letter-earlier-errors`, each of which is a time in RFC 3339, a space and an error.
+    pub fn earlier_errors(&self) -> impl Iterator<Item = (prost_types::Timestamp, &'a str)> + use<'a> {
+        let lines = self.get("earlier-errors").unwrap_or_default().split('\n');
+        lines
+            .filter_map(|line| line.split_once(' '))
+            .filter_map(|(at, error)| Some((at.parse().ok()?, error)))
+    }
 }
 
 /// The queue in which a dead letter died; `None` for other messages.
@@ -52,6 +74,7 @@ pub fn dead_letter_source(content: &Content) -> Option<QueueName> {
 }
 
 // Field numbers of `bbq.v1.Message`.
+const BODY_FIELD: u32 = 1;
 const ATTRIBUTES_FIELD: u32 = 2;
 const DELAY_FIELD: u32 = 5;
 const TIME_TO_LIVE_FIELD: u32 = 6;

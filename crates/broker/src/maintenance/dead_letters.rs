@@ -561,17 +561,26 @@ impl<'a> MoveBuilder<'a> {
         ];
         let failure = delivery_state.and_then(DeliveryState::last_failure).map(
             |Failure { error, consumer, at, .. }| {
-                let at = std::time::Duration::from_millis(self.clock_offset.wall(*at).0);
                 [
                     ("error", fit(error)),
                     ("consumer", consumer.name.clone()),
                     ("peer", consumer.peer.clone()),
-                    ("failed-at", prost_types::Timestamp::from(std::time::UNIX_EPOCH + at).to_string()),
+                    ("failed-at", self.format_time(*at)),
                 ]
             },
         );
-        let failure = failure.into_iter().flatten().filter(|(_, value)| !value.is_empty());
+        let earlier = delivery_state.map_or(&[][..], DeliveryState::earlier_errors).iter();
+        let earlier: Vec<_> =
+            earlier.map(|it| format!("{} {}", self.format_time(it.at), fit(&it.error))).collect();
+        let earlier = ("earlier-errors", earlier.join("\n"));
+        let failure = failure.into_iter().flatten().chain([earlier]).filter(|(_, value)| !value.is_empty());
         let attributes = attributes.into_iter().chain(failure);
         attributes.map(|(key, value)| (format!("{ATTRIBUTE_PREFIX}{key}"), value)).collect()
+    }
+
+    /// In RFC 3339.
+    fn format_time(&self, at: Timestamp) -> String {
+        let since_epoch = std::time::Duration::from_millis(self.clock_offset.wall(at).0);
+        prost_types::Timestamp::from(std::time::UNIX_EPOCH + since_epoch).to_string()
     }
 }

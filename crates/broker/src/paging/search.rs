@@ -43,9 +43,7 @@ impl Wanted {
 
     fn includes(&self, sequence: Sequence, actual: MessageState, stored: &DeliveryState) -> bool {
         match self {
-            Self::Failed { from, .. } => {
-                sequence >= *from && (stored.is_dead() || stored.last_failure().is_some())
-            }
+            Self::Failed { from, .. } => sequence >= *from && stored.has_failed(),
             Self::Range { from, state, .. } => sequence >= *from && state.is_none_or(|state| state == actual),
             Self::Listed(sequences) => sequences.binary_search(&sequence).is_ok(),
         }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use bbq_engine::{Depth, Effects, Engine, Queue};
+use bbq_engine::{Depth, Effects, Engine, FailureKind, Queue};
 use bbq_types::{Change, LimitExceeded, QueueId, Timestamp};
 
 use super::history::{Counts, History, Recount, StatsHistory};
@@ -40,6 +40,8 @@ pub struct Activity {
     /// Attempts that failed, whether or not they counted.
     pub failed: u64,
     pub failed_since_ack: u64,
+    /// Deliveries that a consumer has put back for another one, with a reason.
+    pub unhandled: u64,
     pub circuit_openings: u64,
     /// The size in bytes of the last publish that `max_bytes` rejected.
     pub rejected_bytes: u64,
@@ -83,8 +85,12 @@ impl Statistics {
                 self.activity.remove(queue);
             }
         }
-        for failures in effects.failures.chunk_by(|a, b| a.queue == b.queue) {
+        for failures in effects.failures.chunk_by(|a, b| a.queue == b.queue && a.kind == b.kind) {
             let activity = self.activity_mut(failures[0].queue);
+            if failures[0].kind == FailureKind::Unhandled {
+                activity.unhandled += failures.len() as u64;
+                continue;
+            }
             activity.failed += failures.len() as u64;
             activity.failed_since_ack += failures.len() as u64;
         }

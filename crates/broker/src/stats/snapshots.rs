@@ -27,6 +27,7 @@ use super::activity::Activity;
 use super::latency::{QueueLatency, delay_of, first_ready_at};
 use super::removals::{RemovalReason, UNROUTABLE};
 use crate::accounts::DiskUse;
+use crate::admin::holds::HoldCounts;
 use crate::clock::ClockView;
 use crate::cron::status::{OverrunRow, ScheduleMetrics};
 use crate::error::BrokerError;
@@ -70,6 +71,7 @@ pub struct StatsRow {
     pub circuit: Option<CircuitView>,
     /// The number of backlogs of fairness keys.
     pub waiting_keys: u64,
+    pub holds: HoldCounts,
 }
 
 impl StatsRow {
@@ -86,6 +88,7 @@ impl StatsRow {
             activity: state.statistics().activity(record.id),
             circuit: CircuitView::of(record),
             waiting_keys: queue.own_lane_count() as u64,
+            holds: HoldCounts::of(queue, state.engine().record().now),
         }
     }
 }
@@ -324,7 +327,7 @@ struct HeadTime {
 /// A metric, as (name, function that computes the value).
 type Metric = (&'static str, fn(&QueueRow) -> Option<f64>);
 
-const METRICS: [Metric; 22] = [
+const METRICS: [Metric; 25] = [
     ("bbq_queue_ready", |row| to_sample(row.stats.depth.ready)),
     ("bbq_queue_scheduled", |row| to_sample(row.stats.depth.scheduled)),
     ("bbq_queue_retrying", |row| to_sample(row.stats.depth.retrying)),
@@ -335,12 +338,15 @@ const METRICS: [Metric; 22] = [
     ("bbq_queue_consumers", |row| to_sample(row.stats.consumers)),
     ("bbq_queue_is_dead_letter_queue", |row| to_sample(row.is_dead_letter_queue.into())),
     ("bbq_queue_paused", |row| to_sample(row.is_paused.into())),
+    ("bbq_queue_paused_groups", |row| to_sample(row.stats.holds.pauses.into())),
+    ("bbq_queue_paused_messages", |row| to_sample(row.stats.holds.paused_messages)),
     ("bbq_queue_limit_used_ratio", |row| row.limit_used_ratio),
     ("bbq_queue_published_total", |row| to_sample(row.stats.activity.published)),
     ("bbq_queue_delivered_total", |row| to_sample(row.stats.activity.delivered)),
     ("bbq_queue_redelivered_total", |row| to_sample(row.stats.activity.redelivered)),
     ("bbq_queue_acked_total", |row| to_sample(row.stats.activity.acked)),
     ("bbq_queue_failed_total", |row| to_sample(row.stats.activity.failed)),
+    ("bbq_queue_unhandled_total", |row| to_sample(row.stats.activity.unhandled)),
     ("bbq_queue_waiting_keys", |row| to_sample(row.stats.waiting_keys)),
     ("bbq_queue_rate_limit", |row| row.rate_limit),
     ("bbq_queue_max_in_flight", |row| row.max_in_flight),

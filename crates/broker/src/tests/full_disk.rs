@@ -89,6 +89,7 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
     let message =
         bbq_types::StoredMessage { sequence: Sequence(6), published_at: Default::default(), content };
     let relocation = MessageMove {
+        body: None,
         message,
         sub_queue: SubQueue::default(),
         to: dead.clone(),

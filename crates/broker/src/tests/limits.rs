@@ -136,6 +136,7 @@ async fn a_redrive_stops_at_the_limit_of_a_drop_oldest_queue() {
     rig.publish(&queue, &["a"; 5]).await;
     rig.publish(&dead, &["d"; 100]).await;
     let to_move = |PeekedMessage { message, sub_queue, .. }| MessageMove {
+        body: None,
         message,
         sub_queue,
         to: queue.clone(),

@@ -24,6 +24,7 @@ async fn selecting_a_removed_message_does_not_remove_another_one() {
     let target: QueueName = "elsewhere".parse().unwrap();
     rig.handle.create(target.clone(), QueueSettings::default()).await.unwrap();
     let relocation = MessageMove {
+        body: None,
         message: found.message.clone(),
         sub_queue: found.sub_queue,
         to: target,

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
-use bbq_types::{FairnessKey, Lane, LaneKind, PageId, PageRecord, Position, Priority};
+use bbq_types::{FairnessKey, Lane, LaneKind, PageId, PageRecord, Position, Priority, Timestamp};
 
 /// A queue's `max_in_flight_per_key`.
 pub(super) type KeyLimit = Option<NonZeroU32>;
@@ -18,6 +18,8 @@ pub(super) struct Lanes {
     /// The key lanes that wait for a turn, next first.
     pub(super) turns: BTreeSet<(Priority, u64, FairnessKey)>,
     pub(super) last_turn: u64,
+    /// The key lanes that take no turns for now, by the end of their sleep.
+    pub(super) asleep: BTreeSet<(Timestamp, Lane)>,
     pub(super) counts: Counts,
 }
 
@@ -27,15 +29,15 @@ pub(super) struct Counts {
     pub(super) ready: usize,
     /// The resident messages that are dead.
     pub(super) dead: usize,
-    /// The key lanes that are not hashed.
+    /// The key lanes that are not shared.
     pub(super) own_lanes: usize,
     /// The own lanes with ready messages.
     pub(super) ready_own_lanes: usize,
     /// The own lanes with delayed messages.
     pub(super) delayed_own_lanes: usize,
-    pub(super) hashed_lanes: usize,
-    /// The hashed lanes with ready messages.
-    pub(super) ready_hashed_lanes: usize,
+    pub(super) shared_lanes: usize,
+    /// The shared lanes with ready messages.
+    pub(super) ready_shared_lanes: usize,
     /// The lanes with ready messages, by priority.
     pub(super) ready_lanes: [usize; Priority::COUNT],
 }
@@ -50,11 +52,20 @@ pub(super) struct LaneIndex {
     pub(super) delayed: u64,
     /// The lane's place in `Lanes::turns`.
     pub(super) turn: u64,
+    /// The number of ready messages in `pages`.
+    pub(super) paged_ready: u64,
+    /// The lane's place in `Lanes::asleep`. Only a lane with ready messages sleeps.
+    pub(super) asleep_until: Option<Timestamp>,
 }
 
 impl LaneIndex {
     pub(super) fn has_ready(&self) -> bool {
         !self.resident.is_empty() || !self.pages.is_empty()
+    }
+
+    /// Whether the lane takes turns, unless its key is at `max_in_flight_per_key`.
+    fn is_awake(&self) -> bool {
+        self.has_ready() && self.asleep_until.is_none()
     }
 }
 
@@ -92,6 +103,9 @@ impl Lanes {
             index.turn = self.last_turn;
         }
         let turn = index.turn;
+        if !has_ready && let Some(until) = index.asleep_until.take() {
+            self.asleep.remove(&(until, lane));
+        }
         if !has_ready && !has_delayed {
             self.lanes.remove(&lane);
         }
@@ -101,8 +115,8 @@ impl Lanes {
             *ready_lanes = *ready_lanes + usize::from(has_ready) - usize::from(had_ready);
         }
         let LaneKind::Key(key) = lane.kind else { return };
-        let (all, ready) = if key.is_hashed_lane() {
-            (&mut self.counts.hashed_lanes, &mut self.counts.ready_hashed_lanes)
+        let (all, ready) = if key.is_shared_lane() {
+            (&mut self.counts.shared_lanes, &mut self.counts.ready_shared_lanes)
         } else {
             self.counts.delayed_own_lanes += usize::from(has_delayed);
             self.counts.delayed_own_lanes -= usize::from(had_delayed);
@@ -132,11 +146,34 @@ impl Lanes {
         let ready_lanes = self.counts.ready_lanes;
         for priority in Priority::descending().filter(|it| ready_lanes[usize::from(it.number())] > 0) {
             let lane = self.lanes.get(&Lane { priority, kind: LaneKind::Key(key) });
-            let Some(index) = lane.filter(|index| index.has_ready()) else { continue };
+            let Some(index) = lane.filter(|index| index.is_awake()) else { continue };
             if has_credit {
                 self.turns.insert((priority, index.turn, key));
             } else {
                 self.turns.remove(&(priority, index.turn, key));
+            }
+        }
+    }
+
+    pub(super) fn put_to_sleep(&mut self, lane: Lane, until: Timestamp) {
+        let LaneKind::Key(key) = lane.kind else { return };
+        let Some(index) = self.lanes.get_mut(&lane).filter(|index| index.is_awake()) else { return };
+        index.asleep_until = Some(until);
+        self.turns.remove(&(lane.priority, index.turn, key));
+        self.asleep.insert((until, lane));
+    }
+
+    /// Gives the lanes whose sleep is over at `now` their old place in the turns.
+    pub(super) fn wake(&mut self, now: Timestamp, limit: KeyLimit) {
+        while let Some(&(until, lane)) = self.asleep.first()
+            && until <= now
+        {
+            self.asleep.pop_first();
+            let (Some(index), LaneKind::Key(key)) = (self.lanes.get_mut(&lane), lane.kind) else { continue };
+            index.asleep_until = None;
+            let turn = index.turn;
+            if self.credit(key, limit) > 0 {
+                self.turns.insert((lane.priority, turn, key));
             }
         }
     }
@@ -166,17 +203,19 @@ impl Lanes {
             if let Some(old) = old {
                 index.pages.remove(&(old.summary.last_ready, old.id));
                 index.delayed -= old.delayed_count();
+                index.paged_ready -= old.ready_count();
             }
             if page.ready_count() > 0 {
                 index.pages.insert((page.summary.last_ready, page.id));
             }
             index.delayed += page.delayed_count();
+            index.paged_ready += page.ready_count();
         });
     }
 
     pub(super) fn compute_turns(&self, limit: KeyLimit) -> BTreeSet<(Priority, u64, FairnessKey)> {
         let turn = |(lane, index): (&Lane, &LaneIndex)| match lane.kind {
-            LaneKind::Key(key) if index.has_ready() && self.credit(key, limit) > 0 => {
+            LaneKind::Key(key) if index.is_awake() && self.credit(key, limit) > 0 => {
                 Some((lane.priority, index.turn, key))
             }
             _ => None,

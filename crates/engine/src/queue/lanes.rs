@@ -5,20 +5,22 @@
 //! from work that is due sooner. Further keys share a fixed number of *hashed* lanes if they are frequent (see
 //! [`HeavyKeys`]), and otherwise stay in the common lane.
 //!
-//! When a key at `max_in_flight_per_key` blocks a shared lane, its messages are *set aside* into an own lane.
-//! Such a key holds a lease, so the number of these lanes grows with the leases, not with the backlog.
+//! When a key that must wait blocks a shared lane, its messages are *set aside* into an own lane. A key waits for
+//! `max_in_flight_per_key`, a rate or a pause. The number of these lanes is bounded, and does not grow with the
+//! backlog. The messages of a kind that must wait are set aside too, into the kind's lanes. A lane that waits for a
+//! time *sleeps*.
 //!
 //! Invariants:
-//! - [`Lanes`] is derived from the tracked messages and the pages. Only the order of turns is not; it guides
-//!   the dispatcher, and no command's result depends on it.
-//! - A key lane waits for a turn if and only if it has ready messages and its key is below its limit.
+//! - [`Lanes`] is derived from the tracked messages and the pages. Only the order of turns and the sleeps are not;
+//!   they guide the dispatcher, and no command's result depends on them.
+//! - A key lane waits for a turn if and only if it has ready messages, is awake, and its key is below its limit.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
 use bbq_types::{
     ClusterVersion, DeliveryState, DeliveryStatus, FairnessKey, HeavyKeys, Lane, LaneKind, Millis,
-    PageRecord, Position, Priority, Sequence,
+    PageRecord, Position, Priority, Sequence, Timestamp,
 };
 
 use super::lane_index::{Counts, KeyLimit, LaneEntry, LaneIndex, Lanes};
@@ -95,10 +97,10 @@ impl Queue {
         self.lane_counts().own_lanes
     }
 
-    /// The number of own and hashed lanes.
+    /// The number of own and shared lanes.
     pub(crate) fn key_lane_count(&self) -> usize {
         let counts = self.lane_counts();
-        counts.own_lanes + counts.hashed_lanes
+        counts.own_lanes + counts.shared_lanes
     }
 
     pub(super) fn resident_ready_count(&self) -> usize {
@@ -181,12 +183,51 @@ impl Queue {
         self.lanes.as_ref().map_or(full_credit, |lanes| lanes.credit(key, limit))
     }
 
-    /// Whether messages wait in key lanes, and all their keys are at `max_in_flight_per_key`.
+    /// Whether messages wait in key lanes, and all of those sleep or are at `max_in_flight_per_key`.
     #[must_use]
     pub fn are_all_keys_at_limit(&self) -> bool {
         let is_waiting =
             |(lane, index): (&Lane, &LaneIndex)| matches!(lane.kind, LaneKind::Key(_)) && index.has_ready();
         self.lanes.as_ref().is_some_and(|lanes| lanes.turns.is_empty() && lanes.lanes.iter().any(is_waiting))
+    }
+
+    /// When the next lane's sleep ends. `None` if no lane sleeps.
+    #[must_use]
+    pub fn next_lane_wake(&self) -> Option<Timestamp> {
+        self.lanes.as_ref()?.asleep.first().map(|&(until, _)| until)
+    }
+
+    pub(crate) fn put_lane_to_sleep(&mut self, lane: Lane, until: Timestamp) {
+        if let Some(lanes) = &mut self.lanes {
+            lanes.put_to_sleep(lane, until);
+        }
+    }
+
+    pub(crate) fn wake_lanes(&mut self, now: Timestamp) {
+        if let Some(lanes) = &mut self.lanes {
+            lanes.wake(now, self.record.settings.max_in_flight_per_key);
+        }
+    }
+
+    /// The lanes of the group with this name, in all priorities.
+    fn lanes_of_group(&self, name: FairnessKey) -> impl Iterator<Item = &LaneIndex> {
+        let (first, last) = name.lanes_of_group().into_inner();
+        let lane = |priority, key| Lane { priority, kind: LaneKind::Key(key) };
+        let ranges = Priority::descending().map(move |priority| lane(priority, first)..=lane(priority, last));
+        ranges
+            .filter_map(|range| Some(self.lanes.as_ref()?.lanes.range(range)))
+            .flatten()
+            .map(|(_, index)| index)
+    }
+
+    pub(super) fn has_lanes_of_group(&self, name: FairnessKey) -> bool {
+        self.lanes_of_group(name).next().is_some()
+    }
+
+    /// The ready messages in the lanes of the group with this name. Further ones may be in other lanes.
+    #[must_use]
+    pub fn ready_count_of_group(&self, name: FairnessKey) -> u64 {
+        self.lanes_of_group(name).map(|index| index.resident.len() as u64 + index.paged_ready).sum()
     }
 
     /// One of the messages that wait to be dead-lettered, resident or not.
@@ -196,7 +237,7 @@ impl Queue {
         self.resident_in(lane).next().or_else(|| self.next_on_disk(lane)).map(|position| position.sequence)
     }
 
-    /// The [`DeliveryState::lane_key`] that takes a message of `key`, which is at its limit, out of the way of the
+    /// The [`DeliveryState::lane_key`] that takes a message of `key`, which must wait, out of the way of the
     /// other messages in `from`. `None` if it has to stay there.
     #[must_use]
     pub fn lane_to_set_aside(&self, from: Lane, key: FairnessKey) -> Option<FairnessKey> {
@@ -204,7 +245,7 @@ impl Queue {
         if lanes.lanes.contains_key(&Lane { kind: LaneKind::Key(key), ..from }) {
             return Some(key);
         }
-        if lanes.turns.len() >= TURNS_MAX + lanes.counts.ready_hashed_lanes {
+        if lanes.turns.len() >= TURNS_MAX + lanes.counts.ready_shared_lanes {
             return None;
         }
         if lanes.counts.own_lanes < lanes.in_flight.len() + SPARE_LANES_MAX {
@@ -375,10 +416,12 @@ impl Queue {
             lanes
                 .lanes
                 .iter()
-                .map(|(&id, it)| (id, it.resident.clone(), it.pages.clone(), it.delayed))
+                .map(|(&id, it)| (id, it.resident.clone(), it.pages.clone(), it.delayed, it.paged_ready))
                 .collect()
         };
         assert_eq!(contents(lanes), contents(&expected), "a lane is out of date");
         assert_eq!(lanes.turns, lanes.compute_turns(limit), "the turns are out of date");
+        let asleep = lanes.lanes.iter().filter_map(|(&lane, index)| Some((index.asleep_until?, lane)));
+        assert_eq!(lanes.asleep, asleep.collect(), "the index of sleeping lanes is out of date");
     }
 }

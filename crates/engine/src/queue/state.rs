@@ -14,6 +14,7 @@ use bbq_types::{
 };
 
 use super::age::{self, AgeGroup, AgeKey, OldestWaiting};
+use super::holds::Holds;
 use super::indexes::{OrderingKeys, Pages, Tombstones};
 use super::lane_index::{LaneEntry, Lanes};
 use crate::boxed_map::BoxedMap;
@@ -53,6 +54,8 @@ pub struct Queue {
     pub(super) tombstones: Tombstones,
     /// `None` while the queue has no pages.
     pub(super) pages: Option<Box<Pages>>,
+    /// `None` while no kind or key has a hold, or the state of a rate.
+    pub(super) holds: Option<Box<Holds>>,
     /// Whether a key lane has had a lease since the common lane did. It only guides the dispatcher, so it is not stored.
     pub(super) key_lane_had_last_turn: bool,
     /// Whether the latest lease was of a suspect. Not stored either.
@@ -166,6 +169,7 @@ impl Queue {
             keys: OrderingKeys::default(),
             tombstones: Tombstones::default(),
             pages: None,
+            holds: None,
             lanes: None,
             key_lane_had_last_turn: false,
             suspects_had_last_turn: false,
@@ -447,6 +451,7 @@ impl Queue {
         if old.max_in_flight_per_key != self.settings().max_in_flight_per_key {
             self.apply_new_key_limit();
         }
+        self.wake_lanes(Timestamp(u64::MAX));
     }
 
     /// Restores a message's delivery state from the store. Must be called in sequence order.
@@ -641,6 +646,7 @@ impl Hash for Queue {
         self.keys.hash(state);
         self.tombstones.hash(state);
         self.pages.hash(state);
+        self.holds.hash(state);
     }
 }
 

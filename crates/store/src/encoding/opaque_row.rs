@@ -1,4 +1,4 @@
-//! Rows of the `opaque_rows` tree: access tokens, schedules and labels. [`RowKind`] says who defines the values.
+//! Rows of the `opaque_rows` tree: access tokens, schedules, labels and holds. [`RowKind`] says who defines the values.
 //!
 //! ```text
 //! key     | RowKind | name, until the end |
@@ -57,9 +57,12 @@ mod tests {
 
     #[test]
     fn a_row_that_does_not_fit_its_kind_is_rejected() {
-        assert!(decode(b"\x03a", b"").is_err(), "unknown kind");
+        assert!(decode(b"\x05a", b"").is_err(), "unknown kind");
         assert!(decode(b"\x01a b", b"").is_err(), "invalid schedule name");
         assert!(decode(b"\x02a", b"\x01\x01k\x01v").is_err(), "invalid queue id");
         assert!(decode(b"\x021", b"\x01\x01k").is_err(), "truncated labels");
+        assert!(decode(b"\x031/0", b"\x05\x0a\x03\x00\x01k").is_err(), "invalid group");
+        assert!(decode(b"\x031/1", b"\x05\x0a\x03\x00\x01k").is_ok(), "a hold");
+        assert!(decode(b"\x041/1", b"\x01").is_err(), "truncated rates");
     }
 }

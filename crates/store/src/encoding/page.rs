@@ -176,6 +176,7 @@ mod tests {
             lapsed: Some(LapsedLease { lease, was_counted: true, crashes_before: u8::MAX }),
             inherited_rank: Some(Sequence(u64::MAX)),
             withdrawal: None,
+            notes: None,
         };
         let plain = DeliveryState {
             attempt: Attempt(u32::MAX),

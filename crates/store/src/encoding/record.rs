@@ -188,6 +188,7 @@ mod tests {
         let consumer = |name: &str| Arc::new(Consumer { name: name.into(), ..Consumer::default() });
         let lapsed = Lease { on_expiry: OnExpiry::Crash, ..lease(&consumer("c")) };
         let history = History {
+            notes: None,
             crashes: 2,
             is_retry: true,
             last_failure: Some(Failure {

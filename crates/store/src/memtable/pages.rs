@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bbq_types::{History, PageEntry, PageId, PageRecord, QueueId};
+use bbq_types::{History, PageEntry, PageId, PageRecord, QueueId, Unhandled};
 
 use crate::encoding::rows::PageKey;
 use crate::encoding::to_u64;
@@ -74,6 +74,7 @@ impl PageChange {
             let history = entry.state.history.as_ref().map_or(0, |_| size_of::<History>());
             size_of::<PageEntry>()
                 + history
+                + entry.state.notes().map_or(0, |notes| notes.bytes(size_of::<Unhandled>()))
                 + entry.state.last_failure().map_or(0, |failure| failure.error.len())
         };
         to_u64(self.entries.as_deref().unwrap_or_default().iter().map(bytes).sum())

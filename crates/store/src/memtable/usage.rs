@@ -10,7 +10,7 @@ use std::ops::Add;
 
 use bbq_types::{
     Change, Content, DeliveryState, DeliveryStatus, PageEntry, PageRecord, QueueId, Sequence, SubQueue,
-    SubQueueId,
+    SubQueueId, Unhandled,
 };
 
 use super::sub_queue::{SubQueueChanges, memory_cost};
@@ -228,6 +228,7 @@ impl Overhead {
 /// The length of the texts that a delivery state has just received.
 fn new_text_bytes(state: &DeliveryState) -> usize {
     let error = state.last_failure().map_or(0, |failure| failure.error.len());
+    let error = error + state.notes().map_or(0, |notes| notes.bytes(size_of::<Unhandled>()));
     match &state.status {
         DeliveryStatus::Leased(_) => 0,
         DeliveryStatus::Dead { reason } => error + reason.len(),

@@ -147,6 +147,8 @@ impl Model {
             | Command::LimitOutcomes { .. }
             | Command::Prune { .. }
             | Command::LimitRetainedResults { .. }
+            | Command::SetHold { .. }
+            | Command::ChargeRates { .. }
             | Command::SetClock { .. }
             | Command::RaiseVersion(_)
             | Command::ChangeRows(_)

@@ -238,13 +238,17 @@ const (
 	Permission_PERMISSION_PUBLISH Permission = 1
 	// Allows Subscribe, Receive, Ack, Nack, Extend, Heartbeat and the acks of Transact.
 	Permission_PERMISSION_CONSUME Permission = 2
-	// Includes PUBLISH and CONSUME. Allows GetMessage and CancelMessage for any message, and every call of AdminService
+	// Includes PUBLISH, CONSUME and READ. Allows CancelMessage for any message, and every call of AdminService
 	// that does not need ADMIN: the calls for queues, messages, consumers, topics, bindings and schedules. A binding
 	// needs MANAGE on both the queue and the topic, and RedriveMessages also needs PUBLISH on the target queues.
 	Permission_PERMISSION_MANAGE Permission = 3
 	// Includes MANAGE on every queue and topic (`queue_pattern` must be empty or `*`). Allows CreateToken,
 	// ListTokens, RotateToken, RevokeToken, Backup and every call of ClusterService.
 	Permission_PERMISSION_ADMIN Permission = 4
+	// Allows the calls that show a queue's contents and change nothing: GetMessage for any message, PeekMessages,
+	// ListFailures, ListOutcomes, ListLeases, ListConsumers, ListHolds, ListBacklogs, ExplainDelivery, GetSchedule and
+	// ListSchedules. Needs cluster version 24.
+	Permission_PERMISSION_READ Permission = 5
 )
 
 // Enum value maps for Permission.
@@ -255,6 +259,7 @@ var (
 		2: "PERMISSION_CONSUME",
 		3: "PERMISSION_MANAGE",
 		4: "PERMISSION_ADMIN",
+		5: "PERMISSION_READ",
 	}
 	Permission_value = map[string]int32{
 		"PERMISSION_UNSPECIFIED": 0,
@@ -262,6 +267,7 @@ var (
 		"PERMISSION_CONSUME":     2,
 		"PERMISSION_MANAGE":      3,
 		"PERMISSION_ADMIN":       4,
+		"PERMISSION_READ":        5,
 	}
 )
 
@@ -351,6 +357,10 @@ const (
 	BlockedReason_BLOCKED_REASON_DROPPED BlockedReason = 24
 	// The queue has as many leased messages as `QueueSettings.max_in_flight` allows.
 	BlockedReason_BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT BlockedReason = 25
+	// The message's kind or fairness key is paused, or waits for its rate.
+	BlockedReason_BLOCKED_REASON_HELD BlockedReason = 26
+	// A consumer has put the message back for another consumer, for example because of an unknown kind.
+	BlockedReason_BLOCKED_REASON_UNHANDLED BlockedReason = 27
 )
 
 // Enum value maps for BlockedReason.
@@ -382,6 +392,8 @@ var (
 		23: "BLOCKED_REASON_CRASHING",
 		24: "BLOCKED_REASON_DROPPED",
 		25: "BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT",
+		26: "BLOCKED_REASON_HELD",
+		27: "BLOCKED_REASON_UNHANDLED",
 	}
 	BlockedReason_value = map[string]int32{
 		"BLOCKED_REASON_UNSPECIFIED":           0,
@@ -410,6 +422,8 @@ var (
 		"BLOCKED_REASON_CRASHING":              23,
 		"BLOCKED_REASON_DROPPED":               24,
 		"BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT": 25,
+		"BLOCKED_REASON_HELD":                  26,
+		"BLOCKED_REASON_UNHANDLED":             27,
 	}
 )
 
@@ -1306,7 +1320,7 @@ type MessageSelector struct {
 	// the dead-letter queue.
 	SourceQueue string `protobuf:"bytes,7,opt,name=source_queue,json=sourceQueue,proto3" json:"source_queue,omitempty"`
 	// Matches only messages that have failed and are not leased. Without `sequences`, the scan continues with the
-	// queue's dead letters in the dead-letter queue, if the caller may manage the dead-letter queue.
+	// queue's dead letters in the dead-letter queue, if the caller's grants cover the dead-letter queue.
 	Failed bool `protobuf:"varint,8,opt,name=failed,proto3" json:"failed,omitempty"`
 	// Matches only messages with exactly this `Message.fairness_key`.
 	FairnessKey string `protobuf:"bytes,9,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
@@ -1590,7 +1604,9 @@ type PeekedMessage struct {
 	// Set if the message is a dead letter from another queue.
 	DeadLetter *DeadLetter `protobuf:"bytes,7,opt,name=dead_letter,json=deadLetter,proto3" json:"dead_letter,omitempty"`
 	// When the message's own delay, retry backoff or snooze ends. Unset if the message is not waiting for any of these.
-	ReadyAt       *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=ready_at,json=readyAt,proto3" json:"ready_at,omitempty"`
+	ReadyAt *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=ready_at,json=readyAt,proto3" json:"ready_at,omitempty"`
+	// The errors before `last_failure`.
+	EarlierErrors []*EarlierError `protobuf:"bytes,9,rep,name=earlier_errors,json=earlierErrors,proto3" json:"earlier_errors,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1681,6 +1697,13 @@ func (x *PeekedMessage) GetReadyAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *PeekedMessage) GetEarlierErrors() []*EarlierError {
+	if x != nil {
+		return x.EarlierErrors
+	}
+	return nil
+}
+
 // The origin of a dead letter, and the reason why the message died.
 type DeadLetter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1764,7 +1787,10 @@ type Failure struct {
 	// The consumer's network address.
 	Peer string `protobuf:"bytes,3,opt,name=peer,proto3" json:"peer,omitempty"`
 	// When the attempt failed.
-	FailedAt      *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=failed_at,json=failedAt,proto3" json:"failed_at,omitempty"`
+	FailedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=failed_at,json=failedAt,proto3" json:"failed_at,omitempty"`
+	// True if no attempt has failed: the consumer has snoozed the message with a reason, so that another consumer may
+	// run the message.
+	Unhandled     bool `protobuf:"varint,5,opt,name=unhandled,proto3" json:"unhandled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1825,6 +1851,13 @@ func (x *Failure) GetFailedAt() *timestamppb.Timestamp {
 		return x.FailedAt
 	}
 	return nil
+}
+
+func (x *Failure) GetUnhandled() bool {
+	if x != nil {
+		return x.Unhandled
+	}
+	return false
 }
 
 type DeleteMessagesRequest struct {
@@ -2103,7 +2136,11 @@ type RedriveMessagesRequest struct {
 	// The destination: another queue in the same namespace. Empty means each message's source queue.
 	TargetQueue string `protobuf:"bytes,4,opt,name=target_queue,json=targetQueue,proto3" json:"target_queue,omitempty"`
 	// The maximum number of messages that this call moves or promotes. 0 lets the server choose.
-	MaxMessages   uint64 `protobuf:"varint,5,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
+	MaxMessages uint64 `protobuf:"varint,5,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
+	// If set, one dead letter moves with this body instead of its own, and keeps its ID, kind, keys, priority and
+	// attributes. The selector must have one of `sequences`, or an `id` and a `source_queue`, and must not have
+	// `failed`. At most `ServerLimits.message_bytes`.
+	Body          []byte `protobuf:"bytes,6,opt,name=body,proto3,oneof" json:"body,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2171,6 +2208,13 @@ func (x *RedriveMessagesRequest) GetMaxMessages() uint64 {
 		return x.MaxMessages
 	}
 	return 0
+}
+
+func (x *RedriveMessagesRequest) GetBody() []byte {
+	if x != nil {
+		return x.Body
+	}
+	return nil
 }
 
 type RedriveMessagesResponse struct {
@@ -2274,6 +2318,597 @@ func (x *RedriveMessagesResponse) GetAdvice() string {
 	return ""
 }
 
+// The pause and the rate of one kind or one fairness key.
+//
+// Unstable: may change in a minor release before 1.0.
+type Hold struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The `Message.kind`. Empty for a key.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The `Message.fairness_key`. Empty for a kind.
+	FairnessKey string `protobuf:"bytes,2,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	// When the pause began. Unset if the kind or key is not paused.
+	PausedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=paused_at,json=pausedAt,proto3" json:"paused_at,omitempty"`
+	// When the pause ends. Unset if the pause lasts until a resume.
+	PausedUntil *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=paused_until,json=pausedUntil,proto3" json:"paused_until,omitempty"`
+	// The rate across all consumers. For a key, this rate replaces `QueueSettings.rate_limit_per_key`.
+	RateLimit *RateLimit `protobuf:"bytes,5,opt,name=rate_limit,json=rateLimit,proto3" json:"rate_limit,omitempty"`
+	// The number of ready messages that are known to wait for this hold. A lower bound, like
+	// `QueueStats.paused_messages`.
+	Waiting       uint64 `protobuf:"varint,6,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Hold) Reset() {
+	*x = Hold{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Hold) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Hold) ProtoMessage() {}
+
+func (x *Hold) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Hold.ProtoReflect.Descriptor instead.
+func (*Hold) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *Hold) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Hold) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
+	}
+	return ""
+}
+
+func (x *Hold) GetPausedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.PausedAt
+	}
+	return nil
+}
+
+func (x *Hold) GetPausedUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.PausedUntil
+	}
+	return nil
+}
+
+func (x *Hold) GetRateLimit() *RateLimit {
+	if x != nil {
+		return x.RateLimit
+	}
+	return nil
+}
+
+func (x *Hold) GetWaiting() uint64 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+// Unstable: may change in a minor release before 1.0.
+type UpdateHoldRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The `Message.kind` to hold. Set either `kind` or `fairness_key`.
+	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The `Message.fairness_key` to hold.
+	FairnessKey string `protobuf:"bytes,3,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	// True pauses, and false resumes. Unset leaves the pause as it is.
+	Paused *bool `protobuf:"varint,4,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
+	// With `paused`, ends the pause this long from now: 1 s to 365 days. Unset means that the pause lasts until a
+	// resume.
+	PauseDuration *durationpb.Duration `protobuf:"bytes,5,opt,name=pause_duration,json=pauseDuration,proto3" json:"pause_duration,omitempty"`
+	// The new rate. Unset leaves the rate as it is.
+	RateLimit *RateLimit `protobuf:"bytes,6,opt,name=rate_limit,json=rateLimit,proto3" json:"rate_limit,omitempty"`
+	// If true, the rate is removed. Cannot be combined with `rate_limit`.
+	RemoveRateLimit bool `protobuf:"varint,7,opt,name=remove_rate_limit,json=removeRateLimit,proto3" json:"remove_rate_limit,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *UpdateHoldRequest) Reset() {
+	*x = UpdateHoldRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateHoldRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateHoldRequest) ProtoMessage() {}
+
+func (x *UpdateHoldRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateHoldRequest.ProtoReflect.Descriptor instead.
+func (*UpdateHoldRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *UpdateHoldRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *UpdateHoldRequest) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *UpdateHoldRequest) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
+	}
+	return ""
+}
+
+func (x *UpdateHoldRequest) GetPaused() bool {
+	if x != nil && x.Paused != nil {
+		return *x.Paused
+	}
+	return false
+}
+
+func (x *UpdateHoldRequest) GetPauseDuration() *durationpb.Duration {
+	if x != nil {
+		return x.PauseDuration
+	}
+	return nil
+}
+
+func (x *UpdateHoldRequest) GetRateLimit() *RateLimit {
+	if x != nil {
+		return x.RateLimit
+	}
+	return nil
+}
+
+func (x *UpdateHoldRequest) GetRemoveRateLimit() bool {
+	if x != nil {
+		return x.RemoveRateLimit
+	}
+	return false
+}
+
+// Unstable: may change in a minor release before 1.0.
+type UpdateHoldResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The hold after the change. It may have neither a pause nor a rate.
+	Hold *Hold `protobuf:"bytes,1,opt,name=hold,proto3" json:"hold,omitempty"`
+	// False if the hold was already as requested.
+	Changed       bool `protobuf:"varint,2,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateHoldResponse) Reset() {
+	*x = UpdateHoldResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateHoldResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateHoldResponse) ProtoMessage() {}
+
+func (x *UpdateHoldResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateHoldResponse.ProtoReflect.Descriptor instead.
+func (*UpdateHoldResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *UpdateHoldResponse) GetHold() *Hold {
+	if x != nil {
+		return x.Hold
+	}
+	return nil
+}
+
+func (x *UpdateHoldResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListHoldsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue         string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListHoldsRequest) Reset() {
+	*x = ListHoldsRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListHoldsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListHoldsRequest) ProtoMessage() {}
+
+func (x *ListHoldsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListHoldsRequest.ProtoReflect.Descriptor instead.
+func (*ListHoldsRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *ListHoldsRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListHoldsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The holds, ordered by kind and then by key.
+	Holds         []*Hold `protobuf:"bytes,1,rep,name=holds,proto3" json:"holds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListHoldsResponse) Reset() {
+	*x = ListHoldsResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListHoldsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListHoldsResponse) ProtoMessage() {}
+
+func (x *ListHoldsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListHoldsResponse.ProtoReflect.Descriptor instead.
+func (*ListHoldsResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *ListHoldsResponse) GetHolds() []*Hold {
+	if x != nil {
+		return x.Holds
+	}
+	return nil
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListBacklogsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The maximum number of kinds, and of keys: at most 1,000. 0 means 10.
+	MaxGroups     uint32 `protobuf:"varint,2,opt,name=max_groups,json=maxGroups,proto3" json:"max_groups,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListBacklogsRequest) Reset() {
+	*x = ListBacklogsRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListBacklogsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListBacklogsRequest) ProtoMessage() {}
+
+func (x *ListBacklogsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListBacklogsRequest.ProtoReflect.Descriptor instead.
+func (*ListBacklogsRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *ListBacklogsRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *ListBacklogsRequest) GetMaxGroups() uint32 {
+	if x != nil {
+		return x.MaxGroups
+	}
+	return 0
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListBacklogsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The kinds with the most ready and retrying messages, largest first. Messages without a kind are not listed.
+	Kinds []*Backlog `protobuf:"bytes,1,rep,name=kinds,proto3" json:"kinds,omitempty"`
+	// The same for fairness keys and ordering keys.
+	Keys []*Backlog `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	// True if the counts are estimated from samples. A small kind or key may then be missing, and a group may have an
+	// older message than `oldest_sequence`.
+	Estimated     bool `protobuf:"varint,3,opt,name=estimated,proto3" json:"estimated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListBacklogsResponse) Reset() {
+	*x = ListBacklogsResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListBacklogsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListBacklogsResponse) ProtoMessage() {}
+
+func (x *ListBacklogsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListBacklogsResponse.ProtoReflect.Descriptor instead.
+func (*ListBacklogsResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *ListBacklogsResponse) GetKinds() []*Backlog {
+	if x != nil {
+		return x.Kinds
+	}
+	return nil
+}
+
+func (x *ListBacklogsResponse) GetKeys() []*Backlog {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *ListBacklogsResponse) GetEstimated() bool {
+	if x != nil {
+		return x.Estimated
+	}
+	return false
+}
+
+// The messages of one kind or one key. One of the first three fields is set.
+//
+// Unstable: may change in a minor release before 1.0.
+type Backlog struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The `Message.kind`.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The `Message.fairness_key`.
+	FairnessKey string `protobuf:"bytes,2,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	// The `Message.ordering_key`.
+	OrderingKey string `protobuf:"bytes,3,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
+	// The number of messages that are ready or blocked.
+	Ready uint64 `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
+	// The number of messages that wait for the backoff after a failed attempt.
+	Retrying uint64 `protobuf:"varint,5,opt,name=retrying,proto3" json:"retrying,omitempty"`
+	// The number of messages that wait for a delay or a snooze.
+	Scheduled uint64 `protobuf:"varint,6,opt,name=scheduled,proto3" json:"scheduled,omitempty"`
+	// The number of leased messages.
+	Leased uint64 `protobuf:"varint,7,opt,name=leased,proto3" json:"leased,omitempty"`
+	// When the oldest of the ready and retrying messages was published. Unset if there is no such message.
+	OldestPublishedAt *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=oldest_published_at,json=oldestPublishedAt,proto3" json:"oldest_published_at,omitempty"`
+	// The sequence number of that message.
+	OldestSequence uint64 `protobuf:"varint,9,opt,name=oldest_sequence,json=oldestSequence,proto3" json:"oldest_sequence,omitempty"`
+	// The `Message.id` of that message.
+	OldestId      string `protobuf:"bytes,10,opt,name=oldest_id,json=oldestId,proto3" json:"oldest_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Backlog) Reset() {
+	*x = Backlog{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Backlog) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Backlog) ProtoMessage() {}
+
+func (x *Backlog) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Backlog.ProtoReflect.Descriptor instead.
+func (*Backlog) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *Backlog) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Backlog) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
+	}
+	return ""
+}
+
+func (x *Backlog) GetOrderingKey() string {
+	if x != nil {
+		return x.OrderingKey
+	}
+	return ""
+}
+
+func (x *Backlog) GetReady() uint64 {
+	if x != nil {
+		return x.Ready
+	}
+	return 0
+}
+
+func (x *Backlog) GetRetrying() uint64 {
+	if x != nil {
+		return x.Retrying
+	}
+	return 0
+}
+
+func (x *Backlog) GetScheduled() uint64 {
+	if x != nil {
+		return x.Scheduled
+	}
+	return 0
+}
+
+func (x *Backlog) GetLeased() uint64 {
+	if x != nil {
+		return x.Leased
+	}
+	return 0
+}
+
+func (x *Backlog) GetOldestPublishedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.OldestPublishedAt
+	}
+	return nil
+}
+
+func (x *Backlog) GetOldestSequence() uint64 {
+	if x != nil {
+		return x.OldestSequence
+	}
+	return 0
+}
+
+func (x *Backlog) GetOldestId() string {
+	if x != nil {
+		return x.OldestId
+	}
+	return ""
+}
+
 // The selected messages that a call left unchanged for one reason.
 type SkippedMessages struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2287,7 +2922,7 @@ type SkippedMessages struct {
 
 func (x *SkippedMessages) Reset() {
 	*x = SkippedMessages{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2299,7 +2934,7 @@ func (x *SkippedMessages) String() string {
 func (*SkippedMessages) ProtoMessage() {}
 
 func (x *SkippedMessages) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,7 +2947,7 @@ func (x *SkippedMessages) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkippedMessages.ProtoReflect.Descriptor instead.
 func (*SkippedMessages) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SkippedMessages) GetReason() SkipReason {
@@ -2347,7 +2982,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2359,7 +2994,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2372,7 +3007,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Topic) GetName() string {
@@ -2419,7 +3054,7 @@ type Binding struct {
 
 func (x *Binding) Reset() {
 	*x = Binding{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2431,7 +3066,7 @@ func (x *Binding) String() string {
 func (*Binding) ProtoMessage() {}
 
 func (x *Binding) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2444,7 +3079,7 @@ func (x *Binding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Binding.ProtoReflect.Descriptor instead.
 func (*Binding) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Binding) GetQueue() string {
@@ -2478,7 +3113,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2490,7 +3125,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2503,7 +3138,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *CreateTopicRequest) GetName() string {
@@ -2523,7 +3158,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2535,7 +3170,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2548,7 +3183,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -2570,7 +3205,7 @@ type UpdateTopicRequest struct {
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2582,7 +3217,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2595,7 +3230,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *UpdateTopicRequest) GetName() string {
@@ -2622,7 +3257,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2634,7 +3269,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2647,7 +3282,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -2669,7 +3304,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2681,7 +3316,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2694,7 +3329,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -2723,7 +3358,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2735,7 +3370,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2748,7 +3383,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -2775,7 +3410,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2787,7 +3422,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2800,7 +3435,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -2818,7 +3453,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2830,7 +3465,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2843,7 +3478,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
 }
 
 type CreateBindingRequest struct {
@@ -2858,7 +3493,7 @@ type CreateBindingRequest struct {
 
 func (x *CreateBindingRequest) Reset() {
 	*x = CreateBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2870,7 +3505,7 @@ func (x *CreateBindingRequest) String() string {
 func (*CreateBindingRequest) ProtoMessage() {}
 
 func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2883,7 +3518,7 @@ func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingRequest.ProtoReflect.Descriptor instead.
 func (*CreateBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *CreateBindingRequest) GetTopic() string {
@@ -2908,7 +3543,7 @@ type CreateBindingResponse struct {
 
 func (x *CreateBindingResponse) Reset() {
 	*x = CreateBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2920,7 +3555,7 @@ func (x *CreateBindingResponse) String() string {
 func (*CreateBindingResponse) ProtoMessage() {}
 
 func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2933,7 +3568,7 @@ func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingResponse.ProtoReflect.Descriptor instead.
 func (*CreateBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
 }
 
 type DeleteBindingRequest struct {
@@ -2948,7 +3583,7 @@ type DeleteBindingRequest struct {
 
 func (x *DeleteBindingRequest) Reset() {
 	*x = DeleteBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2960,7 +3595,7 @@ func (x *DeleteBindingRequest) String() string {
 func (*DeleteBindingRequest) ProtoMessage() {}
 
 func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2973,7 +3608,7 @@ func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *DeleteBindingRequest) GetTopic() string {
@@ -2998,7 +3633,7 @@ type DeleteBindingResponse struct {
 
 func (x *DeleteBindingResponse) Reset() {
 	*x = DeleteBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3010,7 +3645,7 @@ func (x *DeleteBindingResponse) String() string {
 func (*DeleteBindingResponse) ProtoMessage() {}
 
 func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3023,7 +3658,7 @@ func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
 }
 
 // The configuration of a schedule.
@@ -3059,7 +3694,7 @@ type ScheduleSpec struct {
 
 func (x *ScheduleSpec) Reset() {
 	*x = ScheduleSpec{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3071,7 +3706,7 @@ func (x *ScheduleSpec) String() string {
 func (*ScheduleSpec) ProtoMessage() {}
 
 func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3084,7 +3719,7 @@ func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleSpec.ProtoReflect.Descriptor instead.
 func (*ScheduleSpec) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ScheduleSpec) GetCron() string {
@@ -3140,7 +3775,8 @@ func (x *ScheduleSpec) GetPaused() bool {
 // once.
 type Schedule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The schedule name, in the same format as a queue name.
+	// The schedule name, in the same format as a queue name. From cluster version 24 on, the part after the namespace
+	// may also have `:`.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The configuration, with defaults filled in.
 	Spec *ScheduleSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
@@ -3168,7 +3804,7 @@ type Schedule struct {
 
 func (x *Schedule) Reset() {
 	*x = Schedule{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3180,7 +3816,7 @@ func (x *Schedule) String() string {
 func (*Schedule) ProtoMessage() {}
 
 func (x *Schedule) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3193,7 +3829,7 @@ func (x *Schedule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Schedule.ProtoReflect.Descriptor instead.
 func (*Schedule) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Schedule) GetName() string {
@@ -3280,7 +3916,7 @@ type CreateScheduleRequest struct {
 
 func (x *CreateScheduleRequest) Reset() {
 	*x = CreateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3292,7 +3928,7 @@ func (x *CreateScheduleRequest) String() string {
 func (*CreateScheduleRequest) ProtoMessage() {}
 
 func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3305,7 +3941,7 @@ func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*CreateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *CreateScheduleRequest) GetName() string {
@@ -3339,7 +3975,7 @@ type CreateScheduleResponse struct {
 
 func (x *CreateScheduleResponse) Reset() {
 	*x = CreateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3351,7 +3987,7 @@ func (x *CreateScheduleResponse) String() string {
 func (*CreateScheduleResponse) ProtoMessage() {}
 
 func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3364,7 +4000,7 @@ func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*CreateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *CreateScheduleResponse) GetSchedule() *Schedule {
@@ -3384,7 +4020,7 @@ type GetScheduleRequest struct {
 
 func (x *GetScheduleRequest) Reset() {
 	*x = GetScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3396,7 +4032,7 @@ func (x *GetScheduleRequest) String() string {
 func (*GetScheduleRequest) ProtoMessage() {}
 
 func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3409,7 +4045,7 @@ func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleRequest.ProtoReflect.Descriptor instead.
 func (*GetScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GetScheduleRequest) GetName() string {
@@ -3429,7 +4065,7 @@ type GetScheduleResponse struct {
 
 func (x *GetScheduleResponse) Reset() {
 	*x = GetScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3441,7 +4077,7 @@ func (x *GetScheduleResponse) String() string {
 func (*GetScheduleResponse) ProtoMessage() {}
 
 func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3454,7 +4090,7 @@ func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleResponse.ProtoReflect.Descriptor instead.
 func (*GetScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *GetScheduleResponse) GetSchedule() *Schedule {
@@ -3478,7 +4114,7 @@ type ListSchedulesRequest struct {
 
 func (x *ListSchedulesRequest) Reset() {
 	*x = ListSchedulesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3490,7 +4126,7 @@ func (x *ListSchedulesRequest) String() string {
 func (*ListSchedulesRequest) ProtoMessage() {}
 
 func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3503,7 +4139,7 @@ func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesRequest.ProtoReflect.Descriptor instead.
 func (*ListSchedulesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ListSchedulesRequest) GetPageSize() uint32 {
@@ -3539,7 +4175,7 @@ type ListSchedulesResponse struct {
 
 func (x *ListSchedulesResponse) Reset() {
 	*x = ListSchedulesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3551,7 +4187,7 @@ func (x *ListSchedulesResponse) String() string {
 func (*ListSchedulesResponse) ProtoMessage() {}
 
 func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3564,7 +4200,7 @@ func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesResponse.ProtoReflect.Descriptor instead.
 func (*ListSchedulesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListSchedulesResponse) GetSchedules() []*Schedule {
@@ -3600,7 +4236,7 @@ type UpdateScheduleRequest struct {
 
 func (x *UpdateScheduleRequest) Reset() {
 	*x = UpdateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3612,7 +4248,7 @@ func (x *UpdateScheduleRequest) String() string {
 func (*UpdateScheduleRequest) ProtoMessage() {}
 
 func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3625,7 +4261,7 @@ func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *UpdateScheduleRequest) GetName() string {
@@ -3673,7 +4309,7 @@ type UpdateScheduleResponse struct {
 
 func (x *UpdateScheduleResponse) Reset() {
 	*x = UpdateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3685,7 +4321,7 @@ func (x *UpdateScheduleResponse) String() string {
 func (*UpdateScheduleResponse) ProtoMessage() {}
 
 func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3698,7 +4334,7 @@ func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *UpdateScheduleResponse) GetSchedule() *Schedule {
@@ -3718,7 +4354,7 @@ type DeleteScheduleRequest struct {
 
 func (x *DeleteScheduleRequest) Reset() {
 	*x = DeleteScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3730,7 +4366,7 @@ func (x *DeleteScheduleRequest) String() string {
 func (*DeleteScheduleRequest) ProtoMessage() {}
 
 func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3743,7 +4379,7 @@ func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleRequest.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *DeleteScheduleRequest) GetName() string {
@@ -3761,7 +4397,7 @@ type DeleteScheduleResponse struct {
 
 func (x *DeleteScheduleResponse) Reset() {
 	*x = DeleteScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3773,7 +4409,7 @@ func (x *DeleteScheduleResponse) String() string {
 func (*DeleteScheduleResponse) ProtoMessage() {}
 
 func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3786,7 +4422,7 @@ func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleResponse.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
 }
 
 type RunScheduleRequest struct {
@@ -3799,7 +4435,7 @@ type RunScheduleRequest struct {
 
 func (x *RunScheduleRequest) Reset() {
 	*x = RunScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3811,7 +4447,7 @@ func (x *RunScheduleRequest) String() string {
 func (*RunScheduleRequest) ProtoMessage() {}
 
 func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3824,7 +4460,7 @@ func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunScheduleRequest.ProtoReflect.Descriptor instead.
 func (*RunScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RunScheduleRequest) GetName() string {
@@ -3847,7 +4483,7 @@ type RunScheduleResponse struct {
 
 func (x *RunScheduleResponse) Reset() {
 	*x = RunScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3859,7 +4495,7 @@ func (x *RunScheduleResponse) String() string {
 func (*RunScheduleResponse) ProtoMessage() {}
 
 func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3872,7 +4508,7 @@ func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunScheduleResponse.ProtoReflect.Descriptor instead.
 func (*RunScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RunScheduleResponse) GetSequence() uint64 {
@@ -3902,7 +4538,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3914,7 +4550,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3927,7 +4563,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *Grant) GetPermission() Permission {
@@ -3972,7 +4608,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3984,7 +4620,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3997,7 +4633,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Token) GetId() string {
@@ -4075,7 +4711,7 @@ type SqsAccess struct {
 
 func (x *SqsAccess) Reset() {
 	*x = SqsAccess{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4087,7 +4723,7 @@ func (x *SqsAccess) String() string {
 func (*SqsAccess) ProtoMessage() {}
 
 func (x *SqsAccess) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4100,7 +4736,7 @@ func (x *SqsAccess) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqsAccess.ProtoReflect.Descriptor instead.
 func (*SqsAccess) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *SqsAccess) GetNamespace() string {
@@ -4135,7 +4771,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4147,7 +4783,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4160,7 +4796,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -4220,7 +4856,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4232,7 +4868,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4245,7 +4881,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -4281,7 +4917,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4293,7 +4929,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4306,7 +4942,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ListTokensRequest) GetPageSize() uint32 {
@@ -4335,7 +4971,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4347,7 +4983,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4360,7 +4996,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -4389,7 +5025,7 @@ type RotateTokenRequest struct {
 
 func (x *RotateTokenRequest) Reset() {
 	*x = RotateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4401,7 +5037,7 @@ func (x *RotateTokenRequest) String() string {
 func (*RotateTokenRequest) ProtoMessage() {}
 
 func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4414,7 +5050,7 @@ func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenRequest.ProtoReflect.Descriptor instead.
 func (*RotateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *RotateTokenRequest) GetId() string {
@@ -4445,7 +5081,7 @@ type RotateTokenResponse struct {
 
 func (x *RotateTokenResponse) Reset() {
 	*x = RotateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4457,7 +5093,7 @@ func (x *RotateTokenResponse) String() string {
 func (*RotateTokenResponse) ProtoMessage() {}
 
 func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4470,7 +5106,7 @@ func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenResponse.ProtoReflect.Descriptor instead.
 func (*RotateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *RotateTokenResponse) GetToken() *Token {
@@ -4504,7 +5140,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4516,7 +5152,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4529,7 +5165,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -4549,7 +5185,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4561,7 +5197,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4574,7 +5210,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *RevokeTokenResponse) GetSchedules() []string {
@@ -4592,7 +5228,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4604,7 +5240,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4617,7 +5253,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
 }
 
 type BackupResponse struct {
@@ -4632,7 +5268,7 @@ type BackupResponse struct {
 
 func (x *BackupResponse) Reset() {
 	*x = BackupResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4644,7 +5280,7 @@ func (x *BackupResponse) String() string {
 func (*BackupResponse) ProtoMessage() {}
 
 func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4657,7 +5293,7 @@ func (x *BackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
 func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *BackupResponse) GetData() []byte {
@@ -4689,7 +5325,7 @@ type ListLeasesRequest struct {
 
 func (x *ListLeasesRequest) Reset() {
 	*x = ListLeasesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4701,7 +5337,7 @@ func (x *ListLeasesRequest) String() string {
 func (*ListLeasesRequest) ProtoMessage() {}
 
 func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4714,7 +5350,7 @@ func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ListLeasesRequest) GetQueue() string {
@@ -4751,7 +5387,7 @@ type ListLeasesResponse struct {
 
 func (x *ListLeasesResponse) Reset() {
 	*x = ListLeasesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4763,7 +5399,7 @@ func (x *ListLeasesResponse) String() string {
 func (*ListLeasesResponse) ProtoMessage() {}
 
 func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4776,7 +5412,7 @@ func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *ListLeasesResponse) GetLeases() []*Lease {
@@ -4825,7 +5461,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4837,7 +5473,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4850,7 +5486,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *Lease) GetSequence() uint64 {
@@ -4949,7 +5585,7 @@ type ListOutcomesRequest struct {
 
 func (x *ListOutcomesRequest) Reset() {
 	*x = ListOutcomesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4961,7 +5597,7 @@ func (x *ListOutcomesRequest) String() string {
 func (*ListOutcomesRequest) ProtoMessage() {}
 
 func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4974,7 +5610,7 @@ func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOutcomesRequest.ProtoReflect.Descriptor instead.
 func (*ListOutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *ListOutcomesRequest) GetQueue() string {
@@ -5050,7 +5686,7 @@ type ListOutcomesResponse struct {
 
 func (x *ListOutcomesResponse) Reset() {
 	*x = ListOutcomesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5062,7 +5698,7 @@ func (x *ListOutcomesResponse) String() string {
 func (*ListOutcomesResponse) ProtoMessage() {}
 
 func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5075,7 +5711,7 @@ func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOutcomesResponse.ProtoReflect.Descriptor instead.
 func (*ListOutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ListOutcomesResponse) GetOutcomes() []*MessageStatus {
@@ -5102,7 +5738,7 @@ func (x *ListOutcomesResponse) GetScanned() uint32 {
 // Unstable: may change in a minor release before 1.0.
 type ListConsumersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name. Empty means all queues that the caller may manage.
+	// The queue name. Empty means all queues that the caller may read.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The maximum number of results: at most 1,000. 0 means 100.
 	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
@@ -5114,7 +5750,7 @@ type ListConsumersRequest struct {
 
 func (x *ListConsumersRequest) Reset() {
 	*x = ListConsumersRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5126,7 +5762,7 @@ func (x *ListConsumersRequest) String() string {
 func (*ListConsumersRequest) ProtoMessage() {}
 
 func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5139,7 +5775,7 @@ func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ListConsumersRequest) GetQueue() string {
@@ -5176,7 +5812,7 @@ type ListConsumersResponse struct {
 
 func (x *ListConsumersResponse) Reset() {
 	*x = ListConsumersResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5188,7 +5824,7 @@ func (x *ListConsumersResponse) String() string {
 func (*ListConsumersResponse) ProtoMessage() {}
 
 func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5201,7 +5837,7 @@ func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *ListConsumersResponse) GetConsumers() []*Consumer {
@@ -5252,7 +5888,7 @@ type Consumer struct {
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5264,7 +5900,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5277,7 +5913,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *Consumer) GetQueue() string {
@@ -5372,7 +6008,7 @@ type ListFailuresRequest struct {
 
 func (x *ListFailuresRequest) Reset() {
 	*x = ListFailuresRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5384,7 +6020,7 @@ func (x *ListFailuresRequest) String() string {
 func (*ListFailuresRequest) ProtoMessage() {}
 
 func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5397,7 +6033,7 @@ func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresRequest.ProtoReflect.Descriptor instead.
 func (*ListFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *ListFailuresRequest) GetQueue() string {
@@ -5429,7 +6065,7 @@ type ListFailuresResponse struct {
 	Groups []*FailureGroup `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
 	// The `page_token` that continues the scan; empty once everything has been scanned.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// The queue's dead-letter queue. Empty if the dead-letter queue does not exist yet, or the caller may not manage
+	// The queue's dead-letter queue. Empty if the dead-letter queue does not exist yet, or the caller may not read
 	// the dead-letter queue.
 	DeadLetterQueue string `protobuf:"bytes,3,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
 	unknownFields   protoimpl.UnknownFields
@@ -5438,7 +6074,7 @@ type ListFailuresResponse struct {
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5450,7 +6086,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5463,7 +6099,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
@@ -5508,7 +6144,7 @@ type FailureGroup struct {
 
 func (x *FailureGroup) Reset() {
 	*x = FailureGroup{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5520,7 +6156,7 @@ func (x *FailureGroup) String() string {
 func (*FailureGroup) ProtoMessage() {}
 
 func (x *FailureGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5533,7 +6169,7 @@ func (x *FailureGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
 func (*FailureGroup) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *FailureGroup) GetId() string {
@@ -5593,14 +6229,16 @@ type FailedMessage struct {
 	// The `Message.id`.
 	Id string `protobuf:"bytes,8,opt,name=id,proto3" json:"id,omitempty"`
 	// The `Message.kind`.
-	Kind          string `protobuf:"bytes,9,opt,name=kind,proto3" json:"kind,omitempty"`
+	Kind string `protobuf:"bytes,9,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The errors before `failure`.
+	EarlierErrors []*EarlierError `protobuf:"bytes,10,rep,name=earlier_errors,json=earlierErrors,proto3" json:"earlier_errors,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FailedMessage) Reset() {
 	*x = FailedMessage{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5612,7 +6250,7 @@ func (x *FailedMessage) String() string {
 func (*FailedMessage) ProtoMessage() {}
 
 func (x *FailedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5625,7 +6263,7 @@ func (x *FailedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailedMessage.ProtoReflect.Descriptor instead.
 func (*FailedMessage) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *FailedMessage) GetQueue() string {
@@ -5691,6 +6329,13 @@ func (x *FailedMessage) GetKind() string {
 	return ""
 }
 
+func (x *FailedMessage) GetEarlierErrors() []*EarlierError {
+	if x != nil {
+		return x.EarlierErrors
+	}
+	return nil
+}
+
 // Unstable: may change in a minor release before 1.0.
 type ExplainDeliveryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5713,7 +6358,7 @@ type ExplainDeliveryRequest struct {
 
 func (x *ExplainDeliveryRequest) Reset() {
 	*x = ExplainDeliveryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5725,7 +6370,7 @@ func (x *ExplainDeliveryRequest) String() string {
 func (*ExplainDeliveryRequest) ProtoMessage() {}
 
 func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5738,7 +6383,7 @@ func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *ExplainDeliveryRequest) GetTarget() isExplainDeliveryRequest_Target {
@@ -5821,7 +6466,7 @@ type ExplainDeliveryResponse struct {
 
 func (x *ExplainDeliveryResponse) Reset() {
 	*x = ExplainDeliveryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5833,7 +6478,7 @@ func (x *ExplainDeliveryResponse) String() string {
 func (*ExplainDeliveryResponse) ProtoMessage() {}
 
 func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5846,7 +6491,7 @@ func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *ExplainDeliveryResponse) GetBlockedReason() BlockedReason {
@@ -5881,7 +6526,7 @@ type GetStatsHistoryRequest struct {
 
 func (x *GetStatsHistoryRequest) Reset() {
 	*x = GetStatsHistoryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5893,7 +6538,7 @@ func (x *GetStatsHistoryRequest) String() string {
 func (*GetStatsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5906,7 +6551,7 @@ func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *GetStatsHistoryRequest) GetQueue() string {
@@ -5932,7 +6577,7 @@ type GetStatsHistoryResponse struct {
 
 func (x *GetStatsHistoryResponse) Reset() {
 	*x = GetStatsHistoryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5944,7 +6589,7 @@ func (x *GetStatsHistoryResponse) String() string {
 func (*GetStatsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5957,7 +6602,7 @@ func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *GetStatsHistoryResponse) GetIntervals() []*StatsInterval {
@@ -6002,7 +6647,7 @@ type StatsInterval struct {
 
 func (x *StatsInterval) Reset() {
 	*x = StatsInterval{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6014,7 +6659,7 @@ func (x *StatsInterval) String() string {
 func (*StatsInterval) ProtoMessage() {}
 
 func (x *StatsInterval) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6027,7 +6672,7 @@ func (x *StatsInterval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsInterval.ProtoReflect.Descriptor instead.
 func (*StatsInterval) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *StatsInterval) GetStartedAt() *timestamppb.Timestamp {
@@ -6080,7 +6725,7 @@ type WatchStatsRequest struct {
 
 func (x *WatchStatsRequest) Reset() {
 	*x = WatchStatsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6092,7 +6737,7 @@ func (x *WatchStatsRequest) String() string {
 func (*WatchStatsRequest) ProtoMessage() {}
 
 func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6105,7 +6750,7 @@ func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsRequest.ProtoReflect.Descriptor instead.
 func (*WatchStatsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *WatchStatsRequest) GetQueue() string {
@@ -6144,7 +6789,7 @@ type WatchStatsResponse struct {
 
 func (x *WatchStatsResponse) Reset() {
 	*x = WatchStatsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6156,7 +6801,7 @@ func (x *WatchStatsResponse) String() string {
 func (*WatchStatsResponse) ProtoMessage() {}
 
 func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6169,7 +6814,7 @@ func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsResponse.ProtoReflect.Descriptor instead.
 func (*WatchStatsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *WatchStatsResponse) GetSampledAt() *timestamppb.Timestamp {
@@ -6217,7 +6862,7 @@ type QueueReport struct {
 
 func (x *QueueReport) Reset() {
 	*x = QueueReport{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6229,7 +6874,7 @@ func (x *QueueReport) String() string {
 func (*QueueReport) ProtoMessage() {}
 
 func (x *QueueReport) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6242,7 +6887,7 @@ func (x *QueueReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueReport.ProtoReflect.Descriptor instead.
 func (*QueueReport) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *QueueReport) GetQueue() string {
@@ -6296,7 +6941,7 @@ type CreateWebLoginRequest struct {
 
 func (x *CreateWebLoginRequest) Reset() {
 	*x = CreateWebLoginRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6308,7 +6953,7 @@ func (x *CreateWebLoginRequest) String() string {
 func (*CreateWebLoginRequest) ProtoMessage() {}
 
 func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6321,7 +6966,7 @@ func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginRequest.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{89}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{97}
 }
 
 // Unstable: may change in a minor release before 1.0.
@@ -6344,7 +6989,7 @@ type CreateWebLoginResponse struct {
 
 func (x *CreateWebLoginResponse) Reset() {
 	*x = CreateWebLoginResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6356,7 +7001,7 @@ func (x *CreateWebLoginResponse) String() string {
 func (*CreateWebLoginResponse) ProtoMessage() {}
 
 func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6369,7 +7014,7 @@ func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginResponse.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{90}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *CreateWebLoginResponse) GetUrl() string {
@@ -6494,7 +7139,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x14PeekMessagesResponse\x121\n" +
 	"\bmessages\x18\x01 \x03(\v2\x15.bbq.v1.PeekedMessageR\bmessages\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x14\n" +
-	"\x05queue\x18\x03 \x01(\tR\x05queue\"\xfd\x02\n" +
+	"\x05queue\x18\x03 \x01(\tR\x05queue\"\xba\x03\n" +
 	"\rPeekedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12\x1a\n" +
@@ -6504,18 +7149,20 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\flast_failure\x18\x06 \x01(\v2\x0f.bbq.v1.FailureR\vlastFailure\x123\n" +
 	"\vdead_letter\x18\a \x01(\v2\x12.bbq.v1.DeadLetterR\n" +
 	"deadLetter\x125\n" +
-	"\bready_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\areadyAt\"\x8c\x01\n" +
+	"\bready_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\areadyAt\x12;\n" +
+	"\x0eearlier_errors\x18\t \x03(\v2\x14.bbq.v1.EarlierErrorR\rearlierErrors\"\x8c\x01\n" +
 	"\n" +
 	"DeadLetter\x12!\n" +
 	"\fsource_queue\x18\x01 \x01(\tR\vsourceQueue\x12'\n" +
 	"\x0fsource_sequence\x18\x02 \x01(\x04R\x0esourceSequence\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1a\n" +
-	"\battempts\x18\x04 \x01(\rR\battempts\"\x91\x01\n" +
+	"\battempts\x18\x04 \x01(\rR\battempts\"\xaf\x01\n" +
 	"\aFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12#\n" +
 	"\rconsumer_name\x18\x02 \x01(\tR\fconsumerName\x12\x12\n" +
 	"\x04peer\x18\x03 \x01(\tR\x04peer\x127\n" +
-	"\tfailed_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\bfailedAt\"\x81\x01\n" +
+	"\tfailed_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\bfailedAt\x12\x1c\n" +
+	"\tunhandled\x18\x05 \x01(\bR\tunhandled\"\x81\x01\n" +
 	"\x15DeleteMessagesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
 	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1d\n" +
@@ -6534,14 +7181,16 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\bpromoted\x18\x01 \x01(\x04R\bpromoted\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
 	"\amissing\x18\x03 \x03(\x04R\amissing\x121\n" +
-	"\askipped\x18\x04 \x03(\v2\x17.bbq.v1.SkippedMessagesR\askipped\"\xc8\x01\n" +
+	"\askipped\x18\x04 \x03(\v2\x17.bbq.v1.SkippedMessagesR\askipped\"\xea\x01\n" +
 	"\x16RedriveMessagesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
 	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12!\n" +
 	"\ftarget_queue\x18\x04 \x01(\tR\vtargetQueue\x12!\n" +
-	"\fmax_messages\x18\x05 \x01(\x04R\vmaxMessages\"\xee\x01\n" +
+	"\fmax_messages\x18\x05 \x01(\x04R\vmaxMessages\x12\x17\n" +
+	"\x04body\x18\x06 \x01(\fH\x00R\x04body\x88\x01\x01B\a\n" +
+	"\x05_body\"\xee\x01\n" +
 	"\x17RedriveMessagesResponse\x12\x14\n" +
 	"\x05moved\x18\x01 \x01(\x04R\x05moved\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
@@ -6549,7 +7198,52 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\askipped\x18\x04 \x03(\v2\x17.bbq.v1.SkippedMessagesR\askipped\x12\x1a\n" +
 	"\bpromoted\x18\x05 \x01(\x04R\bpromoted\x12\x14\n" +
 	"\x05queue\x18\x06 \x01(\tR\x05queue\x12\x16\n" +
-	"\x06advice\x18\a \x01(\tR\x06advice\"S\n" +
+	"\x06advice\x18\a \x01(\tR\x06advice\"\x81\x02\n" +
+	"\x04Hold\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12!\n" +
+	"\ffairness_key\x18\x02 \x01(\tR\vfairnessKey\x127\n" +
+	"\tpaused_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\bpausedAt\x12=\n" +
+	"\fpaused_until\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\vpausedUntil\x120\n" +
+	"\n" +
+	"rate_limit\x18\x05 \x01(\v2\x11.bbq.v1.RateLimitR\trateLimit\x12\x18\n" +
+	"\awaiting\x18\x06 \x01(\x04R\awaiting\"\xa8\x02\n" +
+	"\x11UpdateHoldRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x12\n" +
+	"\x04kind\x18\x02 \x01(\tR\x04kind\x12!\n" +
+	"\ffairness_key\x18\x03 \x01(\tR\vfairnessKey\x12\x1b\n" +
+	"\x06paused\x18\x04 \x01(\bH\x00R\x06paused\x88\x01\x01\x12@\n" +
+	"\x0epause_duration\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\rpauseDuration\x120\n" +
+	"\n" +
+	"rate_limit\x18\x06 \x01(\v2\x11.bbq.v1.RateLimitR\trateLimit\x12*\n" +
+	"\x11remove_rate_limit\x18\a \x01(\bR\x0fremoveRateLimitB\t\n" +
+	"\a_paused\"P\n" +
+	"\x12UpdateHoldResponse\x12 \n" +
+	"\x04hold\x18\x01 \x01(\v2\f.bbq.v1.HoldR\x04hold\x12\x18\n" +
+	"\achanged\x18\x02 \x01(\bR\achanged\"(\n" +
+	"\x10ListHoldsRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\"7\n" +
+	"\x11ListHoldsResponse\x12\"\n" +
+	"\x05holds\x18\x01 \x03(\v2\f.bbq.v1.HoldR\x05holds\"J\n" +
+	"\x13ListBacklogsRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1d\n" +
+	"\n" +
+	"max_groups\x18\x02 \x01(\rR\tmaxGroups\"\x80\x01\n" +
+	"\x14ListBacklogsResponse\x12%\n" +
+	"\x05kinds\x18\x01 \x03(\v2\x0f.bbq.v1.BacklogR\x05kinds\x12#\n" +
+	"\x04keys\x18\x02 \x03(\v2\x0f.bbq.v1.BacklogR\x04keys\x12\x1c\n" +
+	"\testimated\x18\x03 \x01(\bR\testimated\"\xdd\x02\n" +
+	"\aBacklog\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12!\n" +
+	"\ffairness_key\x18\x02 \x01(\tR\vfairnessKey\x12!\n" +
+	"\fordering_key\x18\x03 \x01(\tR\vorderingKey\x12\x14\n" +
+	"\x05ready\x18\x04 \x01(\x04R\x05ready\x12\x1a\n" +
+	"\bretrying\x18\x05 \x01(\x04R\bretrying\x12\x1c\n" +
+	"\tscheduled\x18\x06 \x01(\x04R\tscheduled\x12\x16\n" +
+	"\x06leased\x18\a \x01(\x04R\x06leased\x12J\n" +
+	"\x13oldest_published_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x11oldestPublishedAt\x12'\n" +
+	"\x0foldest_sequence\x18\t \x01(\x04R\x0eoldestSequence\x12\x1b\n" +
+	"\toldest_id\x18\n" +
+	" \x01(\tR\boldestId\"S\n" +
 	"\x0fSkippedMessages\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.bbq.v1.SkipReasonR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\"\xb2\x01\n" +
@@ -6781,7 +7475,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\asummary\x18\x02 \x01(\tR\asummary\x12\x1a\n" +
 	"\bretrying\x18\x03 \x01(\x04R\bretrying\x12\x12\n" +
 	"\x04dead\x18\x04 \x01(\x04R\x04dead\x121\n" +
-	"\bexamples\x18\x05 \x03(\v2\x15.bbq.v1.FailedMessageR\bexamples\"\x98\x02\n" +
+	"\bexamples\x18\x05 \x03(\v2\x15.bbq.v1.FailedMessageR\bexamples\"\xd5\x02\n" +
 	"\rFailedMessage\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x12\n" +
@@ -6792,7 +7486,9 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\vbody_prefix\x18\a \x01(\fR\n" +
 	"bodyPrefix\x12\x0e\n" +
 	"\x02id\x18\b \x01(\tR\x02id\x12\x12\n" +
-	"\x04kind\x18\t \x01(\tR\x04kind\"\x9e\x02\n" +
+	"\x04kind\x18\t \x01(\tR\x04kind\x12;\n" +
+	"\x0eearlier_errors\x18\n" +
+	" \x03(\v2\x14.bbq.v1.EarlierErrorR\rearlierErrors\"\x9e\x02\n" +
 	"\x16ExplainDeliveryRequest\x12\x16\n" +
 	"\x05queue\x18\x01 \x01(\tH\x00R\x05queue\x12\x16\n" +
 	"\x05topic\x18\x02 \x01(\tH\x00R\x05topic\x12\x1a\n" +
@@ -6870,14 +7566,15 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\fMissedPolicy\x12\x1d\n" +
 	"\x19MISSED_POLICY_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17MISSED_POLICY_FIRE_ONCE\x10\x01\x12\x16\n" +
-	"\x12MISSED_POLICY_SKIP\x10\x02*\x85\x01\n" +
+	"\x12MISSED_POLICY_SKIP\x10\x02*\x9a\x01\n" +
 	"\n" +
 	"Permission\x12\x1a\n" +
 	"\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12PERMISSION_PUBLISH\x10\x01\x12\x16\n" +
 	"\x12PERMISSION_CONSUME\x10\x02\x12\x15\n" +
 	"\x11PERMISSION_MANAGE\x10\x03\x12\x14\n" +
-	"\x10PERMISSION_ADMIN\x10\x04*\x99\x06\n" +
+	"\x10PERMISSION_ADMIN\x10\x04\x12\x13\n" +
+	"\x0fPERMISSION_READ\x10\x05*\xd0\x06\n" +
 	"\rBlockedReason\x12\x1e\n" +
 	"\x1aBLOCKED_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13BLOCKED_REASON_NONE\x10\x01\x12\x18\n" +
@@ -6905,7 +7602,9 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x1fBLOCKED_REASON_WORKER_THROTTLED\x10\x16\x12\x1b\n" +
 	"\x17BLOCKED_REASON_CRASHING\x10\x17\x12\x1a\n" +
 	"\x16BLOCKED_REASON_DROPPED\x10\x18\x12(\n" +
-	"$BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT\x10\x192\xf8\x15\n" +
+	"$BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT\x10\x19\x12\x17\n" +
+	"\x13BLOCKED_REASON_HELD\x10\x1a\x12\x1c\n" +
+	"\x18BLOCKED_REASON_UNHANDLED\x10\x1b2\xd9\x17\n" +
 	"\fAdminService\x12E\n" +
 	"\tGetServer\x12\x18.bbq.v1.GetServerRequest\x1a\x19.bbq.v1.GetServerResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateQueue\x12\x1a.bbq.v1.CreateQueueRequest\x1a\x1b.bbq.v1.CreateQueueResponse\"\x03\x90\x02\x02\x12B\n" +
@@ -6919,7 +7618,11 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\fPeekMessages\x12\x1b.bbq.v1.PeekMessagesRequest\x1a\x1c.bbq.v1.PeekMessagesResponse\"\x03\x90\x02\x01\x12O\n" +
 	"\x0eDeleteMessages\x12\x1d.bbq.v1.DeleteMessagesRequest\x1a\x1e.bbq.v1.DeleteMessagesResponse\x12R\n" +
 	"\x0fPromoteMessages\x12\x1e.bbq.v1.PromoteMessagesRequest\x1a\x1f.bbq.v1.PromoteMessagesResponse\x12R\n" +
-	"\x0fRedriveMessages\x12\x1e.bbq.v1.RedriveMessagesRequest\x1a\x1f.bbq.v1.RedriveMessagesResponse\x12K\n" +
+	"\x0fRedriveMessages\x12\x1e.bbq.v1.RedriveMessagesRequest\x1a\x1f.bbq.v1.RedriveMessagesResponse\x12H\n" +
+	"\n" +
+	"UpdateHold\x12\x19.bbq.v1.UpdateHoldRequest\x1a\x1a.bbq.v1.UpdateHoldResponse\"\x03\x90\x02\x02\x12E\n" +
+	"\tListHolds\x12\x18.bbq.v1.ListHoldsRequest\x1a\x19.bbq.v1.ListHoldsResponse\"\x03\x90\x02\x01\x12N\n" +
+	"\fListBacklogs\x12\x1b.bbq.v1.ListBacklogsRequest\x1a\x1c.bbq.v1.ListBacklogsResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateTopic\x12\x1a.bbq.v1.CreateTopicRequest\x1a\x1b.bbq.v1.CreateTopicResponse\"\x03\x90\x02\x02\x12K\n" +
 	"\vUpdateTopic\x12\x1a.bbq.v1.UpdateTopicRequest\x1a\x1b.bbq.v1.UpdateTopicResponse\"\x03\x90\x02\x02\x12H\n" +
 	"\n" +
@@ -6964,7 +7667,7 @@ func file_bbq_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 97)
+var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 105)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(MessageState)(0),               // 0: bbq.v1.MessageState
 	(SkipReason)(0),                 // 1: bbq.v1.SkipReason
@@ -6998,252 +7701,280 @@ var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(*PromoteMessagesResponse)(nil), // 29: bbq.v1.PromoteMessagesResponse
 	(*RedriveMessagesRequest)(nil),  // 30: bbq.v1.RedriveMessagesRequest
 	(*RedriveMessagesResponse)(nil), // 31: bbq.v1.RedriveMessagesResponse
-	(*SkippedMessages)(nil),         // 32: bbq.v1.SkippedMessages
-	(*Topic)(nil),                   // 33: bbq.v1.Topic
-	(*Binding)(nil),                 // 34: bbq.v1.Binding
-	(*CreateTopicRequest)(nil),      // 35: bbq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),     // 36: bbq.v1.CreateTopicResponse
-	(*UpdateTopicRequest)(nil),      // 37: bbq.v1.UpdateTopicRequest
-	(*UpdateTopicResponse)(nil),     // 38: bbq.v1.UpdateTopicResponse
-	(*ListTopicsRequest)(nil),       // 39: bbq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),      // 40: bbq.v1.ListTopicsResponse
-	(*DeleteTopicRequest)(nil),      // 41: bbq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),     // 42: bbq.v1.DeleteTopicResponse
-	(*CreateBindingRequest)(nil),    // 43: bbq.v1.CreateBindingRequest
-	(*CreateBindingResponse)(nil),   // 44: bbq.v1.CreateBindingResponse
-	(*DeleteBindingRequest)(nil),    // 45: bbq.v1.DeleteBindingRequest
-	(*DeleteBindingResponse)(nil),   // 46: bbq.v1.DeleteBindingResponse
-	(*ScheduleSpec)(nil),            // 47: bbq.v1.ScheduleSpec
-	(*Schedule)(nil),                // 48: bbq.v1.Schedule
-	(*CreateScheduleRequest)(nil),   // 49: bbq.v1.CreateScheduleRequest
-	(*CreateScheduleResponse)(nil),  // 50: bbq.v1.CreateScheduleResponse
-	(*GetScheduleRequest)(nil),      // 51: bbq.v1.GetScheduleRequest
-	(*GetScheduleResponse)(nil),     // 52: bbq.v1.GetScheduleResponse
-	(*ListSchedulesRequest)(nil),    // 53: bbq.v1.ListSchedulesRequest
-	(*ListSchedulesResponse)(nil),   // 54: bbq.v1.ListSchedulesResponse
-	(*UpdateScheduleRequest)(nil),   // 55: bbq.v1.UpdateScheduleRequest
-	(*UpdateScheduleResponse)(nil),  // 56: bbq.v1.UpdateScheduleResponse
-	(*DeleteScheduleRequest)(nil),   // 57: bbq.v1.DeleteScheduleRequest
-	(*DeleteScheduleResponse)(nil),  // 58: bbq.v1.DeleteScheduleResponse
-	(*RunScheduleRequest)(nil),      // 59: bbq.v1.RunScheduleRequest
-	(*RunScheduleResponse)(nil),     // 60: bbq.v1.RunScheduleResponse
-	(*Grant)(nil),                   // 61: bbq.v1.Grant
-	(*Token)(nil),                   // 62: bbq.v1.Token
-	(*SqsAccess)(nil),               // 63: bbq.v1.SqsAccess
-	(*CreateTokenRequest)(nil),      // 64: bbq.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 65: bbq.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 66: bbq.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 67: bbq.v1.ListTokensResponse
-	(*RotateTokenRequest)(nil),      // 68: bbq.v1.RotateTokenRequest
-	(*RotateTokenResponse)(nil),     // 69: bbq.v1.RotateTokenResponse
-	(*RevokeTokenRequest)(nil),      // 70: bbq.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 71: bbq.v1.RevokeTokenResponse
-	(*BackupRequest)(nil),           // 72: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),          // 73: bbq.v1.BackupResponse
-	(*ListLeasesRequest)(nil),       // 74: bbq.v1.ListLeasesRequest
-	(*ListLeasesResponse)(nil),      // 75: bbq.v1.ListLeasesResponse
-	(*Lease)(nil),                   // 76: bbq.v1.Lease
-	(*ListOutcomesRequest)(nil),     // 77: bbq.v1.ListOutcomesRequest
-	(*ListOutcomesResponse)(nil),    // 78: bbq.v1.ListOutcomesResponse
-	(*ListConsumersRequest)(nil),    // 79: bbq.v1.ListConsumersRequest
-	(*ListConsumersResponse)(nil),   // 80: bbq.v1.ListConsumersResponse
-	(*Consumer)(nil),                // 81: bbq.v1.Consumer
-	(*ListFailuresRequest)(nil),     // 82: bbq.v1.ListFailuresRequest
-	(*ListFailuresResponse)(nil),    // 83: bbq.v1.ListFailuresResponse
-	(*FailureGroup)(nil),            // 84: bbq.v1.FailureGroup
-	(*FailedMessage)(nil),           // 85: bbq.v1.FailedMessage
-	(*ExplainDeliveryRequest)(nil),  // 86: bbq.v1.ExplainDeliveryRequest
-	(*ExplainDeliveryResponse)(nil), // 87: bbq.v1.ExplainDeliveryResponse
-	(*GetStatsHistoryRequest)(nil),  // 88: bbq.v1.GetStatsHistoryRequest
-	(*GetStatsHistoryResponse)(nil), // 89: bbq.v1.GetStatsHistoryResponse
-	(*StatsInterval)(nil),           // 90: bbq.v1.StatsInterval
-	(*WatchStatsRequest)(nil),       // 91: bbq.v1.WatchStatsRequest
-	(*WatchStatsResponse)(nil),      // 92: bbq.v1.WatchStatsResponse
-	(*QueueReport)(nil),             // 93: bbq.v1.QueueReport
-	(*CreateWebLoginRequest)(nil),   // 94: bbq.v1.CreateWebLoginRequest
-	(*CreateWebLoginResponse)(nil),  // 95: bbq.v1.CreateWebLoginResponse
-	nil,                             // 96: bbq.v1.CreateQueueRequest.LabelsEntry
-	nil,                             // 97: bbq.v1.UpdateQueueRequest.LabelsEntry
-	nil,                             // 98: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	nil,                             // 99: bbq.v1.MessageSelector.AttributesEntry
-	nil,                             // 100: bbq.v1.Binding.AttributesEntry
-	nil,                             // 101: bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	(*QueueSettings)(nil),           // 102: bbq.v1.QueueSettings
-	(*Queue)(nil),                   // 103: bbq.v1.Queue
-	(*fieldmaskpb.FieldMask)(nil),   // 104: google.protobuf.FieldMask
-	(*timestamppb.Timestamp)(nil),   // 105: google.protobuf.Timestamp
-	(*Message)(nil),                 // 106: bbq.v1.Message
-	(*durationpb.Duration)(nil),     // 107: google.protobuf.Duration
-	(JobState)(0),                   // 108: bbq.v1.JobState
-	(*MessageStatus)(nil),           // 109: bbq.v1.MessageStatus
-	(*QueueStats)(nil),              // 110: bbq.v1.QueueStats
+	(*Hold)(nil),                    // 32: bbq.v1.Hold
+	(*UpdateHoldRequest)(nil),       // 33: bbq.v1.UpdateHoldRequest
+	(*UpdateHoldResponse)(nil),      // 34: bbq.v1.UpdateHoldResponse
+	(*ListHoldsRequest)(nil),        // 35: bbq.v1.ListHoldsRequest
+	(*ListHoldsResponse)(nil),       // 36: bbq.v1.ListHoldsResponse
+	(*ListBacklogsRequest)(nil),     // 37: bbq.v1.ListBacklogsRequest
+	(*ListBacklogsResponse)(nil),    // 38: bbq.v1.ListBacklogsResponse
+	(*Backlog)(nil),                 // 39: bbq.v1.Backlog
+	(*SkippedMessages)(nil),         // 40: bbq.v1.SkippedMessages
+	(*Topic)(nil),                   // 41: bbq.v1.Topic
+	(*Binding)(nil),                 // 42: bbq.v1.Binding
+	(*CreateTopicRequest)(nil),      // 43: bbq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),     // 44: bbq.v1.CreateTopicResponse
+	(*UpdateTopicRequest)(nil),      // 45: bbq.v1.UpdateTopicRequest
+	(*UpdateTopicResponse)(nil),     // 46: bbq.v1.UpdateTopicResponse
+	(*ListTopicsRequest)(nil),       // 47: bbq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),      // 48: bbq.v1.ListTopicsResponse
+	(*DeleteTopicRequest)(nil),      // 49: bbq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),     // 50: bbq.v1.DeleteTopicResponse
+	(*CreateBindingRequest)(nil),    // 51: bbq.v1.CreateBindingRequest
+	(*CreateBindingResponse)(nil),   // 52: bbq.v1.CreateBindingResponse
+	(*DeleteBindingRequest)(nil),    // 53: bbq.v1.DeleteBindingRequest
+	(*DeleteBindingResponse)(nil),   // 54: bbq.v1.DeleteBindingResponse
+	(*ScheduleSpec)(nil),            // 55: bbq.v1.ScheduleSpec
+	(*Schedule)(nil),                // 56: bbq.v1.Schedule
+	(*CreateScheduleRequest)(nil),   // 57: bbq.v1.CreateScheduleRequest
+	(*CreateScheduleResponse)(nil),  // 58: bbq.v1.CreateScheduleResponse
+	(*GetScheduleRequest)(nil),      // 59: bbq.v1.GetScheduleRequest
+	(*GetScheduleResponse)(nil),     // 60: bbq.v1.GetScheduleResponse
+	(*ListSchedulesRequest)(nil),    // 61: bbq.v1.ListSchedulesRequest
+	(*ListSchedulesResponse)(nil),   // 62: bbq.v1.ListSchedulesResponse
+	(*UpdateScheduleRequest)(nil),   // 63: bbq.v1.UpdateScheduleRequest
+	(*UpdateScheduleResponse)(nil),  // 64: bbq.v1.UpdateScheduleResponse
+	(*DeleteScheduleRequest)(nil),   // 65: bbq.v1.DeleteScheduleRequest
+	(*DeleteScheduleResponse)(nil),  // 66: bbq.v1.DeleteScheduleResponse
+	(*RunScheduleRequest)(nil),      // 67: bbq.v1.RunScheduleRequest
+	(*RunScheduleResponse)(nil),     // 68: bbq.v1.RunScheduleResponse
+	(*Grant)(nil),                   // 69: bbq.v1.Grant
+	(*Token)(nil),                   // 70: bbq.v1.Token
+	(*SqsAccess)(nil),               // 71: bbq.v1.SqsAccess
+	(*CreateTokenRequest)(nil),      // 72: bbq.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 73: bbq.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 74: bbq.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 75: bbq.v1.ListTokensResponse
+	(*RotateTokenRequest)(nil),      // 76: bbq.v1.RotateTokenRequest
+	(*RotateTokenResponse)(nil),     // 77: bbq.v1.RotateTokenResponse
+	(*RevokeTokenRequest)(nil),      // 78: bbq.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 79: bbq.v1.RevokeTokenResponse
+	(*BackupRequest)(nil),           // 80: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 81: bbq.v1.BackupResponse
+	(*ListLeasesRequest)(nil),       // 82: bbq.v1.ListLeasesRequest
+	(*ListLeasesResponse)(nil),      // 83: bbq.v1.ListLeasesResponse
+	(*Lease)(nil),                   // 84: bbq.v1.Lease
+	(*ListOutcomesRequest)(nil),     // 85: bbq.v1.ListOutcomesRequest
+	(*ListOutcomesResponse)(nil),    // 86: bbq.v1.ListOutcomesResponse
+	(*ListConsumersRequest)(nil),    // 87: bbq.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),   // 88: bbq.v1.ListConsumersResponse
+	(*Consumer)(nil),                // 89: bbq.v1.Consumer
+	(*ListFailuresRequest)(nil),     // 90: bbq.v1.ListFailuresRequest
+	(*ListFailuresResponse)(nil),    // 91: bbq.v1.ListFailuresResponse
+	(*FailureGroup)(nil),            // 92: bbq.v1.FailureGroup
+	(*FailedMessage)(nil),           // 93: bbq.v1.FailedMessage
+	(*ExplainDeliveryRequest)(nil),  // 94: bbq.v1.ExplainDeliveryRequest
+	(*ExplainDeliveryResponse)(nil), // 95: bbq.v1.ExplainDeliveryResponse
+	(*GetStatsHistoryRequest)(nil),  // 96: bbq.v1.GetStatsHistoryRequest
+	(*GetStatsHistoryResponse)(nil), // 97: bbq.v1.GetStatsHistoryResponse
+	(*StatsInterval)(nil),           // 98: bbq.v1.StatsInterval
+	(*WatchStatsRequest)(nil),       // 99: bbq.v1.WatchStatsRequest
+	(*WatchStatsResponse)(nil),      // 100: bbq.v1.WatchStatsResponse
+	(*QueueReport)(nil),             // 101: bbq.v1.QueueReport
+	(*CreateWebLoginRequest)(nil),   // 102: bbq.v1.CreateWebLoginRequest
+	(*CreateWebLoginResponse)(nil),  // 103: bbq.v1.CreateWebLoginResponse
+	nil,                             // 104: bbq.v1.CreateQueueRequest.LabelsEntry
+	nil,                             // 105: bbq.v1.UpdateQueueRequest.LabelsEntry
+	nil,                             // 106: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	nil,                             // 107: bbq.v1.MessageSelector.AttributesEntry
+	nil,                             // 108: bbq.v1.Binding.AttributesEntry
+	nil,                             // 109: bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	(*QueueSettings)(nil),           // 110: bbq.v1.QueueSettings
+	(*Queue)(nil),                   // 111: bbq.v1.Queue
+	(*fieldmaskpb.FieldMask)(nil),   // 112: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil),   // 113: google.protobuf.Timestamp
+	(*Message)(nil),                 // 114: bbq.v1.Message
+	(*EarlierError)(nil),            // 115: bbq.v1.EarlierError
+	(*RateLimit)(nil),               // 116: bbq.v1.RateLimit
+	(*durationpb.Duration)(nil),     // 117: google.protobuf.Duration
+	(JobState)(0),                   // 118: bbq.v1.JobState
+	(*MessageStatus)(nil),           // 119: bbq.v1.MessageStatus
+	(*QueueStats)(nil),              // 120: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	7,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
-	61,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
-	102, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	96,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
-	103, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
-	103, // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
-	103, // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
-	102, // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	104, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
-	97,  // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
-	98,  // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	103, // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
+	69,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
+	110, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	104, // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
+	111, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
+	111, // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
+	111, // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
+	110, // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	112, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
+	105, // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
+	106, // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	111, // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
 	0,   // 12: bbq.v1.MessageSelector.state:type_name -> bbq.v1.MessageState
-	99,  // 13: bbq.v1.MessageSelector.attributes:type_name -> bbq.v1.MessageSelector.AttributesEntry
+	107, // 13: bbq.v1.MessageSelector.attributes:type_name -> bbq.v1.MessageSelector.AttributesEntry
 	20,  // 14: bbq.v1.PeekMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
 	23,  // 15: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
 	0,   // 16: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
-	105, // 17: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
-	106, // 18: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
+	113, // 17: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
+	114, // 18: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
 	25,  // 19: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
 	24,  // 20: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
-	105, // 21: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
-	105, // 22: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
-	20,  // 23: bbq.v1.DeleteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
-	20,  // 24: bbq.v1.PromoteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
-	32,  // 25: bbq.v1.PromoteMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
-	20,  // 26: bbq.v1.RedriveMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
-	32,  // 27: bbq.v1.RedriveMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
-	1,   // 28: bbq.v1.SkippedMessages.reason:type_name -> bbq.v1.SkipReason
-	34,  // 29: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
-	105, // 30: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
-	100, // 31: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
-	33,  // 32: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
-	33,  // 33: bbq.v1.UpdateTopicResponse.topic:type_name -> bbq.v1.Topic
-	33,  // 34: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
-	34,  // 35: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
-	34,  // 36: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
-	106, // 37: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
-	2,   // 38: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
-	107, // 39: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
-	47,  // 40: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
-	105, // 41: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
-	105, // 42: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
-	105, // 43: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
-	105, // 44: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
-	47,  // 45: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	48,  // 46: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	48,  // 47: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	48,  // 48: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
-	47,  // 49: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	104, // 50: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
-	48,  // 51: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	3,   // 52: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
-	61,  // 53: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
-	105, // 54: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
-	105, // 55: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
-	105, // 56: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
-	63,  // 57: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
-	61,  // 58: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
-	107, // 59: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
-	63,  // 60: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
-	62,  // 61: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
-	62,  // 62: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
-	107, // 63: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
-	62,  // 64: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
-	76,  // 65: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
-	105, // 66: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
-	105, // 67: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	108, // 68: bbq.v1.ListOutcomesRequest.state:type_name -> bbq.v1.JobState
-	105, // 69: bbq.v1.ListOutcomesRequest.since:type_name -> google.protobuf.Timestamp
-	105, // 70: bbq.v1.ListOutcomesRequest.until:type_name -> google.protobuf.Timestamp
-	109, // 71: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
-	81,  // 72: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
-	105, // 73: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
-	20,  // 74: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
-	84,  // 75: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
-	85,  // 76: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
-	25,  // 77: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
-	105, // 78: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
-	101, // 79: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	4,   // 80: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
-	90,  // 81: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
-	107, // 82: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
-	105, // 83: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
-	107, // 84: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	105, // 85: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
-	93,  // 86: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	110, // 87: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
-	5,   // 88: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
-	8,   // 89: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
-	10,  // 90: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
-	12,  // 91: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
-	14,  // 92: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
-	16,  // 93: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
-	18,  // 94: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
-	21,  // 95: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
-	26,  // 96: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	28,  // 97: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
-	30,  // 98: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
-	35,  // 99: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
-	37,  // 100: bbq.v1.AdminService.UpdateTopic:input_type -> bbq.v1.UpdateTopicRequest
-	39,  // 101: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
-	41,  // 102: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
-	43,  // 103: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
-	45,  // 104: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
-	49,  // 105: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
-	51,  // 106: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
-	53,  // 107: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
-	55,  // 108: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
-	57,  // 109: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
-	59,  // 110: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
-	64,  // 111: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
-	66,  // 112: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
-	68,  // 113: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
-	70,  // 114: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	72,  // 115: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
-	74,  // 116: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
-	77,  // 117: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
-	79,  // 118: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
-	82,  // 119: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
-	86,  // 120: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
-	88,  // 121: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
-	91,  // 122: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
-	94,  // 123: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
-	6,   // 124: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
-	9,   // 125: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
-	11,  // 126: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
-	13,  // 127: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
-	15,  // 128: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
-	17,  // 129: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
-	19,  // 130: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
-	22,  // 131: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	27,  // 132: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	29,  // 133: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	31,  // 134: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	36,  // 135: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	38,  // 136: bbq.v1.AdminService.UpdateTopic:output_type -> bbq.v1.UpdateTopicResponse
-	40,  // 137: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	42,  // 138: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	44,  // 139: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	46,  // 140: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	50,  // 141: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
-	52,  // 142: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
-	54,  // 143: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
-	56,  // 144: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
-	58,  // 145: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
-	60,  // 146: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
-	65,  // 147: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	67,  // 148: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	69,  // 149: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	71,  // 150: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	73,  // 151: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
-	75,  // 152: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	78,  // 153: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
-	80,  // 154: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
-	83,  // 155: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
-	87,  // 156: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	89,  // 157: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
-	92,  // 158: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	95,  // 159: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
-	124, // [124:160] is the sub-list for method output_type
-	88,  // [88:124] is the sub-list for method input_type
-	88,  // [88:88] is the sub-list for extension type_name
-	88,  // [88:88] is the sub-list for extension extendee
-	0,   // [0:88] is the sub-list for field type_name
+	113, // 21: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
+	115, // 22: bbq.v1.PeekedMessage.earlier_errors:type_name -> bbq.v1.EarlierError
+	113, // 23: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
+	20,  // 24: bbq.v1.DeleteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	20,  // 25: bbq.v1.PromoteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	40,  // 26: bbq.v1.PromoteMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
+	20,  // 27: bbq.v1.RedriveMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	40,  // 28: bbq.v1.RedriveMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
+	113, // 29: bbq.v1.Hold.paused_at:type_name -> google.protobuf.Timestamp
+	113, // 30: bbq.v1.Hold.paused_until:type_name -> google.protobuf.Timestamp
+	116, // 31: bbq.v1.Hold.rate_limit:type_name -> bbq.v1.RateLimit
+	117, // 32: bbq.v1.UpdateHoldRequest.pause_duration:type_name -> google.protobuf.Duration
+	116, // 33: bbq.v1.UpdateHoldRequest.rate_limit:type_name -> bbq.v1.RateLimit
+	32,  // 34: bbq.v1.UpdateHoldResponse.hold:type_name -> bbq.v1.Hold
+	32,  // 35: bbq.v1.ListHoldsResponse.holds:type_name -> bbq.v1.Hold
+	39,  // 36: bbq.v1.ListBacklogsResponse.kinds:type_name -> bbq.v1.Backlog
+	39,  // 37: bbq.v1.ListBacklogsResponse.keys:type_name -> bbq.v1.Backlog
+	113, // 38: bbq.v1.Backlog.oldest_published_at:type_name -> google.protobuf.Timestamp
+	1,   // 39: bbq.v1.SkippedMessages.reason:type_name -> bbq.v1.SkipReason
+	42,  // 40: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
+	113, // 41: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
+	108, // 42: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
+	41,  // 43: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
+	41,  // 44: bbq.v1.UpdateTopicResponse.topic:type_name -> bbq.v1.Topic
+	41,  // 45: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
+	42,  // 46: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
+	42,  // 47: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
+	114, // 48: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
+	2,   // 49: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
+	117, // 50: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
+	55,  // 51: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
+	113, // 52: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
+	113, // 53: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
+	113, // 54: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
+	113, // 55: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
+	55,  // 56: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	56,  // 57: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	56,  // 58: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	56,  // 59: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
+	55,  // 60: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	112, // 61: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
+	56,  // 62: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	3,   // 63: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
+	69,  // 64: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
+	113, // 65: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
+	113, // 66: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
+	113, // 67: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
+	71,  // 68: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
+	69,  // 69: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
+	117, // 70: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
+	71,  // 71: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
+	70,  // 72: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
+	70,  // 73: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
+	117, // 74: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
+	70,  // 75: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
+	84,  // 76: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
+	113, // 77: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
+	113, // 78: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
+	118, // 79: bbq.v1.ListOutcomesRequest.state:type_name -> bbq.v1.JobState
+	113, // 80: bbq.v1.ListOutcomesRequest.since:type_name -> google.protobuf.Timestamp
+	113, // 81: bbq.v1.ListOutcomesRequest.until:type_name -> google.protobuf.Timestamp
+	119, // 82: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
+	89,  // 83: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
+	113, // 84: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
+	20,  // 85: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
+	92,  // 86: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
+	93,  // 87: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
+	25,  // 88: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
+	113, // 89: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
+	115, // 90: bbq.v1.FailedMessage.earlier_errors:type_name -> bbq.v1.EarlierError
+	109, // 91: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	4,   // 92: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
+	98,  // 93: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
+	117, // 94: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
+	113, // 95: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
+	117, // 96: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	113, // 97: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
+	101, // 98: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
+	120, // 99: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
+	5,   // 100: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
+	8,   // 101: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
+	10,  // 102: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
+	12,  // 103: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
+	14,  // 104: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
+	16,  // 105: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
+	18,  // 106: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
+	21,  // 107: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
+	26,  // 108: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
+	28,  // 109: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
+	30,  // 110: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
+	33,  // 111: bbq.v1.AdminService.UpdateHold:input_type -> bbq.v1.UpdateHoldRequest
+	35,  // 112: bbq.v1.AdminService.ListHolds:input_type -> bbq.v1.ListHoldsRequest
+	37,  // 113: bbq.v1.AdminService.ListBacklogs:input_type -> bbq.v1.ListBacklogsRequest
+	43,  // 114: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
+	45,  // 115: bbq.v1.AdminService.UpdateTopic:input_type -> bbq.v1.UpdateTopicRequest
+	47,  // 116: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
+	49,  // 117: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
+	51,  // 118: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
+	53,  // 119: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
+	57,  // 120: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
+	59,  // 121: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
+	61,  // 122: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
+	63,  // 123: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
+	65,  // 124: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
+	67,  // 125: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
+	72,  // 126: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
+	74,  // 127: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
+	76,  // 128: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
+	78,  // 129: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
+	80,  // 130: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	82,  // 131: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
+	85,  // 132: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
+	87,  // 133: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
+	90,  // 134: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
+	94,  // 135: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
+	96,  // 136: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
+	99,  // 137: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
+	102, // 138: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
+	6,   // 139: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
+	9,   // 140: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
+	11,  // 141: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
+	13,  // 142: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
+	15,  // 143: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
+	17,  // 144: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
+	19,  // 145: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
+	22,  // 146: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
+	27,  // 147: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	29,  // 148: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	31,  // 149: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	34,  // 150: bbq.v1.AdminService.UpdateHold:output_type -> bbq.v1.UpdateHoldResponse
+	36,  // 151: bbq.v1.AdminService.ListHolds:output_type -> bbq.v1.ListHoldsResponse
+	38,  // 152: bbq.v1.AdminService.ListBacklogs:output_type -> bbq.v1.ListBacklogsResponse
+	44,  // 153: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	46,  // 154: bbq.v1.AdminService.UpdateTopic:output_type -> bbq.v1.UpdateTopicResponse
+	48,  // 155: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	50,  // 156: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	52,  // 157: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	54,  // 158: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	58,  // 159: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
+	60,  // 160: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
+	62,  // 161: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
+	64,  // 162: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
+	66,  // 163: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
+	68,  // 164: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
+	73,  // 165: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	75,  // 166: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	77,  // 167: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	79,  // 168: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	81,  // 169: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	83,  // 170: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	86,  // 171: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
+	88,  // 172: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
+	91,  // 173: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
+	95,  // 174: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	97,  // 175: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
+	100, // 176: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	103, // 177: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
+	139, // [139:178] is the sub-list for method output_type
+	100, // [100:139] is the sub-list for method input_type
+	100, // [100:100] is the sub-list for extension type_name
+	100, // [100:100] is the sub-list for extension extendee
+	0,   // [0:100] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_admin_service_proto_init() }
@@ -7253,8 +7984,10 @@ func file_bbq_v1_admin_service_proto_init() {
 	}
 	file_bbq_v1_message_proto_init()
 	file_bbq_v1_queue_proto_init()
-	file_bbq_v1_admin_service_proto_msgTypes[32].OneofWrappers = []any{}
-	file_bbq_v1_admin_service_proto_msgTypes[81].OneofWrappers = []any{
+	file_bbq_v1_admin_service_proto_msgTypes[25].OneofWrappers = []any{}
+	file_bbq_v1_admin_service_proto_msgTypes[28].OneofWrappers = []any{}
+	file_bbq_v1_admin_service_proto_msgTypes[40].OneofWrappers = []any{}
+	file_bbq_v1_admin_service_proto_msgTypes[89].OneofWrappers = []any{
 		(*ExplainDeliveryRequest_Queue)(nil),
 		(*ExplainDeliveryRequest_Topic)(nil),
 	}
@@ -7264,7 +7997,7 @@ func file_bbq_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_admin_service_proto_rawDesc), len(file_bbq_v1_admin_service_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   97,
+			NumMessages:   105,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

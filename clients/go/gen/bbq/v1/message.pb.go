@@ -393,8 +393,8 @@ type Message struct {
 	// follows the rules of `delay`.
 	DeliverAt *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=deliver_at,json=deliverAt,proto3" json:"deliver_at,omitempty"`
 	// The type of the job, such as `send_invoice`, for a queue that carries several types. At most 128 bytes, without
-	// control characters. Optional. The kind has no effect on delivery, and is shown in lists, failures, leases and
-	// outcomes.
+	// control characters. Optional. The kind is shown in lists, failures, leases and outcomes, and UpdateHold can pause
+	// or throttle one kind.
 	Kind          string `protobuf:"bytes,12,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -533,7 +533,8 @@ type MessageStatus struct {
 	FinishedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
 	// The number of attempts so far, including a running attempt.
 	Attempts uint32 `protobuf:"varint,8,opt,name=attempts,proto3" json:"attempts,omitempty"`
-	// The reason why the latest failed attempt failed, or why the message is dead. Empty if no attempt has failed.
+	// The reason why the latest failed attempt failed, why the message is dead, or why the message waits for another
+	// consumer. Empty if there is no such reason.
 	LastError string `protobuf:"bytes,9,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
 	// The latest progress that the running attempt has reported. A restart or a change of leader clears the progress.
 	Progress []byte `protobuf:"bytes,10,opt,name=progress,proto3" json:"progress,omitempty"`
@@ -549,7 +550,11 @@ type MessageStatus struct {
 	// Changes whenever another field does. Never 0. See `GetMessageRequest.version`.
 	Version uint64 `protobuf:"fixed64,15,opt,name=version,proto3" json:"version,omitempty"`
 	// The `Message.kind`.
-	Kind          string `protobuf:"bytes,16,opt,name=kind,proto3" json:"kind,omitempty"`
+	Kind string `protobuf:"bytes,16,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The errors before `last_error`. Empty once the message has finished, unless the message is a dead letter.
+	EarlierErrors []*EarlierError `protobuf:"bytes,17,rep,name=earlier_errors,json=earlierErrors,proto3" json:"earlier_errors,omitempty"`
+	// Set while a pause of the message's kind or fairness key keeps the message from being delivered.
+	Pause         *Pause `protobuf:"bytes,18,opt,name=pause,proto3" json:"pause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -696,6 +701,149 @@ func (x *MessageStatus) GetKind() string {
 	return ""
 }
 
+func (x *MessageStatus) GetEarlierErrors() []*EarlierError {
+	if x != nil {
+		return x.EarlierErrors
+	}
+	return nil
+}
+
+func (x *MessageStatus) GetPause() *Pause {
+	if x != nil {
+		return x.Pause
+	}
+	return nil
+}
+
+// A failed attempt before a message's last failure. A message keeps its first error and the latest three, oldest
+// first. Of equal errors in a row, only the first is kept. Needs cluster version 24.
+type EarlierError struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first line of the error, cut to 200 bytes.
+	Error string `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
+	// When the attempt failed.
+	FailedAt      *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=failed_at,json=failedAt,proto3" json:"failed_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EarlierError) Reset() {
+	*x = EarlierError{}
+	mi := &file_bbq_v1_message_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EarlierError) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EarlierError) ProtoMessage() {}
+
+func (x *EarlierError) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_message_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EarlierError.ProtoReflect.Descriptor instead.
+func (*EarlierError) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *EarlierError) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *EarlierError) GetFailedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.FailedAt
+	}
+	return nil
+}
+
+// The pause of one kind or one fairness key; see UpdateHold.
+type Pause struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The paused kind. Empty if a key is paused.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The paused key. Empty if a kind is paused.
+	FairnessKey string `protobuf:"bytes,2,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	// When the pause began.
+	PausedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=paused_at,json=pausedAt,proto3" json:"paused_at,omitempty"`
+	// When the pause ends. Unset if the pause lasts until a resume.
+	PausedUntil   *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=paused_until,json=pausedUntil,proto3" json:"paused_until,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Pause) Reset() {
+	*x = Pause{}
+	mi := &file_bbq_v1_message_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Pause) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Pause) ProtoMessage() {}
+
+func (x *Pause) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_message_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Pause.ProtoReflect.Descriptor instead.
+func (*Pause) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Pause) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Pause) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
+	}
+	return ""
+}
+
+func (x *Pause) GetPausedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.PausedAt
+	}
+	return nil
+}
+
+func (x *Pause) GetPausedUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.PausedUntil
+	}
+	return nil
+}
+
 // A message that is leased to one consumer until the message is settled (acked or nacked) or the lease ends.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -736,7 +884,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_bbq_v1_message_proto_msgTypes[2]
+	mi := &file_bbq_v1_message_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -748,7 +896,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_message_proto_msgTypes[2]
+	mi := &file_bbq_v1_message_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -761,7 +909,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_message_proto_rawDescGZIP(), []int{2}
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Delivery) GetReceipt() string {
@@ -861,7 +1009,7 @@ type ReceiptFailure struct {
 
 func (x *ReceiptFailure) Reset() {
 	*x = ReceiptFailure{}
-	mi := &file_bbq_v1_message_proto_msgTypes[3]
+	mi := &file_bbq_v1_message_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -873,7 +1021,7 @@ func (x *ReceiptFailure) String() string {
 func (*ReceiptFailure) ProtoMessage() {}
 
 func (x *ReceiptFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_message_proto_msgTypes[3]
+	mi := &file_bbq_v1_message_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -886,7 +1034,7 @@ func (x *ReceiptFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiptFailure.ProtoReflect.Descriptor instead.
 func (*ReceiptFailure) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_message_proto_rawDescGZIP(), []int{3}
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ReceiptFailure) GetReceipt() string {
@@ -928,7 +1076,7 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\x04kind\x18\f \x01(\tR\x04kind\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf5\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd7\x05\n" +
 	"\rMessageStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12&\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x10.bbq.v1.JobStateR\x05state\x12\x1a\n" +
@@ -950,7 +1098,17 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\vdrop_reason\x18\x0e \x01(\x0e2\x12.bbq.v1.DropReasonR\n" +
 	"dropReason\x12\x18\n" +
 	"\aversion\x18\x0f \x01(\x06R\aversion\x12\x12\n" +
-	"\x04kind\x18\x10 \x01(\tR\x04kind\"\xb0\x04\n" +
+	"\x04kind\x18\x10 \x01(\tR\x04kind\x12;\n" +
+	"\x0eearlier_errors\x18\x11 \x03(\v2\x14.bbq.v1.EarlierErrorR\rearlierErrors\x12#\n" +
+	"\x05pause\x18\x12 \x01(\v2\r.bbq.v1.PauseR\x05pause\"]\n" +
+	"\fEarlierError\x12\x14\n" +
+	"\x05error\x18\x01 \x01(\tR\x05error\x127\n" +
+	"\tfailed_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\bfailedAt\"\xb6\x01\n" +
+	"\x05Pause\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12!\n" +
+	"\ffairness_key\x18\x02 \x01(\tR\vfairnessKey\x127\n" +
+	"\tpaused_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\bpausedAt\x12=\n" +
+	"\fpaused_until\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\vpausedUntil\"\xb0\x04\n" +
 	"\bDelivery\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x18\n" +
@@ -1021,7 +1179,7 @@ func file_bbq_v1_message_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_bbq_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_bbq_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_bbq_v1_message_proto_goTypes = []any{
 	(IfExists)(0),                 // 0: bbq.v1.IfExists
 	(JobState)(0),                 // 1: bbq.v1.JobState
@@ -1030,36 +1188,43 @@ var file_bbq_v1_message_proto_goTypes = []any{
 	(ReceiptFailureReason)(0),     // 4: bbq.v1.ReceiptFailureReason
 	(*Message)(nil),               // 5: bbq.v1.Message
 	(*MessageStatus)(nil),         // 6: bbq.v1.MessageStatus
-	(*Delivery)(nil),              // 7: bbq.v1.Delivery
-	(*ReceiptFailure)(nil),        // 8: bbq.v1.ReceiptFailure
-	nil,                           // 9: bbq.v1.Message.AttributesEntry
-	(*durationpb.Duration)(nil),   // 10: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
+	(*EarlierError)(nil),          // 7: bbq.v1.EarlierError
+	(*Pause)(nil),                 // 8: bbq.v1.Pause
+	(*Delivery)(nil),              // 9: bbq.v1.Delivery
+	(*ReceiptFailure)(nil),        // 10: bbq.v1.ReceiptFailure
+	nil,                           // 11: bbq.v1.Message.AttributesEntry
+	(*durationpb.Duration)(nil),   // 12: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
 }
 var file_bbq_v1_message_proto_depIdxs = []int32{
-	9,  // 0: bbq.v1.Message.attributes:type_name -> bbq.v1.Message.AttributesEntry
-	10, // 1: bbq.v1.Message.delay:type_name -> google.protobuf.Duration
-	10, // 2: bbq.v1.Message.time_to_live:type_name -> google.protobuf.Duration
+	11, // 0: bbq.v1.Message.attributes:type_name -> bbq.v1.Message.AttributesEntry
+	12, // 1: bbq.v1.Message.delay:type_name -> google.protobuf.Duration
+	12, // 2: bbq.v1.Message.time_to_live:type_name -> google.protobuf.Duration
 	0,  // 3: bbq.v1.Message.if_exists:type_name -> bbq.v1.IfExists
-	11, // 4: bbq.v1.Message.deliver_at:type_name -> google.protobuf.Timestamp
+	13, // 4: bbq.v1.Message.deliver_at:type_name -> google.protobuf.Timestamp
 	1,  // 5: bbq.v1.MessageStatus.state:type_name -> bbq.v1.JobState
-	11, // 6: bbq.v1.MessageStatus.published_at:type_name -> google.protobuf.Timestamp
-	11, // 7: bbq.v1.MessageStatus.ready_at:type_name -> google.protobuf.Timestamp
-	11, // 8: bbq.v1.MessageStatus.started_at:type_name -> google.protobuf.Timestamp
-	11, // 9: bbq.v1.MessageStatus.finished_at:type_name -> google.protobuf.Timestamp
+	13, // 6: bbq.v1.MessageStatus.published_at:type_name -> google.protobuf.Timestamp
+	13, // 7: bbq.v1.MessageStatus.ready_at:type_name -> google.protobuf.Timestamp
+	13, // 8: bbq.v1.MessageStatus.started_at:type_name -> google.protobuf.Timestamp
+	13, // 9: bbq.v1.MessageStatus.finished_at:type_name -> google.protobuf.Timestamp
 	2,  // 10: bbq.v1.MessageStatus.drop_reason:type_name -> bbq.v1.DropReason
-	11, // 11: bbq.v1.Delivery.published_at:type_name -> google.protobuf.Timestamp
-	11, // 12: bbq.v1.Delivery.lease_expires_at:type_name -> google.protobuf.Timestamp
-	5,  // 13: bbq.v1.Delivery.message:type_name -> bbq.v1.Message
-	10, // 14: bbq.v1.Delivery.lease_remaining:type_name -> google.protobuf.Duration
-	10, // 15: bbq.v1.Delivery.lease_duration:type_name -> google.protobuf.Duration
-	3,  // 16: bbq.v1.Delivery.previous_attempt:type_name -> bbq.v1.AttemptEnd
-	4,  // 17: bbq.v1.ReceiptFailure.reason:type_name -> bbq.v1.ReceiptFailureReason
-	18, // [18:18] is the sub-list for method output_type
-	18, // [18:18] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	7,  // 11: bbq.v1.MessageStatus.earlier_errors:type_name -> bbq.v1.EarlierError
+	8,  // 12: bbq.v1.MessageStatus.pause:type_name -> bbq.v1.Pause
+	13, // 13: bbq.v1.EarlierError.failed_at:type_name -> google.protobuf.Timestamp
+	13, // 14: bbq.v1.Pause.paused_at:type_name -> google.protobuf.Timestamp
+	13, // 15: bbq.v1.Pause.paused_until:type_name -> google.protobuf.Timestamp
+	13, // 16: bbq.v1.Delivery.published_at:type_name -> google.protobuf.Timestamp
+	13, // 17: bbq.v1.Delivery.lease_expires_at:type_name -> google.protobuf.Timestamp
+	5,  // 18: bbq.v1.Delivery.message:type_name -> bbq.v1.Message
+	12, // 19: bbq.v1.Delivery.lease_remaining:type_name -> google.protobuf.Duration
+	12, // 20: bbq.v1.Delivery.lease_duration:type_name -> google.protobuf.Duration
+	3,  // 21: bbq.v1.Delivery.previous_attempt:type_name -> bbq.v1.AttemptEnd
+	4,  // 22: bbq.v1.ReceiptFailure.reason:type_name -> bbq.v1.ReceiptFailureReason
+	23, // [23:23] is the sub-list for method output_type
+	23, // [23:23] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_message_proto_init() }
@@ -1073,7 +1238,7 @@ func file_bbq_v1_message_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_message_proto_rawDesc), len(file_bbq_v1_message_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   5,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -505,9 +505,12 @@ type QueueSettings struct {
 	OutcomeRetention *durationpb.Duration `protobuf:"bytes,23,opt,name=outcome_retention,json=outcomeRetention,proto3" json:"outcome_retention,omitempty"`
 	// The maximum number of leased messages across all consumers, whereas `SubscribeRequest.max_in_flight` limits one
 	// stream. Lowering the limit ends no lease. Not for AT_MOST_ONCE queues. 0 means no limit.
-	MaxInFlight   uint32 `protobuf:"varint,24,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MaxInFlight uint32 `protobuf:"varint,24,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
+	// Limits the rate of deliveries of each `fairness_key`. Only for UNORDERED queues. Messages without a key are not
+	// limited. UpdateHold can give one key another rate. Needs cluster version 24. Default: no limit.
+	RateLimitPerKey *RateLimit `protobuf:"bytes,25,opt,name=rate_limit_per_key,json=rateLimitPerKey,proto3" json:"rate_limit_per_key,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *QueueSettings) Reset() {
@@ -708,6 +711,13 @@ func (x *QueueSettings) GetMaxInFlight() uint32 {
 	return 0
 }
 
+func (x *QueueSettings) GetRateLimitPerKey() *RateLimit {
+	if x != nil {
+		return x.RateLimitPerKey
+	}
+	return nil
+}
+
 // A queue with its settings and statistics.
 type Queue struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -836,11 +846,19 @@ type QueueStats struct {
 	// Unstable: may change in a minor release before 1.0.
 	CircuitOpenedAt *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=circuit_opened_at,json=circuitOpenedAt,proto3" json:"circuit_opened_at,omitempty"`
 	// The number of fairness keys that have waiting messages and a separate turn in the rotation. Delayed messages
-	// count too. Beyond 128 keys with ready messages, or 384 keys in all, only keys at `max_in_flight_per_key` get a
+	// count too. Beyond 128 keys with ready messages, or 384 keys in all, only keys that wait for a limit get a
 	// separate turn, so this number is a lower bound.
-	WaitingKeys   uint64 `protobuf:"varint,12,opt,name=waiting_keys,json=waitingKeys,proto3" json:"waiting_keys,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	WaitingKeys uint64 `protobuf:"varint,12,opt,name=waiting_keys,json=waitingKeys,proto3" json:"waiting_keys,omitempty"`
+	// The number of kinds and fairness keys that are paused; see ListHolds. A pause that has ended by itself may count
+	// for a few more seconds.
+	PausedGroups uint32 `protobuf:"varint,13,opt,name=paused_groups,json=pausedGroups,proto3" json:"paused_groups,omitempty"`
+	// The number of kinds and fairness keys that have their own rate.
+	ThrottledGroups uint32 `protobuf:"varint,14,opt,name=throttled_groups,json=throttledGroups,proto3" json:"throttled_groups,omitempty"`
+	// The part of `ready` that is known to belong to a paused kind or key. The server learns a message's kind only when
+	// a consumer could take the message, so this number is a lower bound.
+	PausedMessages uint64 `protobuf:"varint,15,opt,name=paused_messages,json=pausedMessages,proto3" json:"paused_messages,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *QueueStats) Reset() {
@@ -957,6 +975,27 @@ func (x *QueueStats) GetWaitingKeys() uint64 {
 	return 0
 }
 
+func (x *QueueStats) GetPausedGroups() uint32 {
+	if x != nil {
+		return x.PausedGroups
+	}
+	return 0
+}
+
+func (x *QueueStats) GetThrottledGroups() uint32 {
+	if x != nil {
+		return x.ThrottledGroups
+	}
+	return 0
+}
+
+func (x *QueueStats) GetPausedMessages() uint64 {
+	if x != nil {
+		return x.PausedMessages
+	}
+	return 0
+}
+
 // Protects messages from an outage of a service that the handler depends on. After a run of failures the circuit
 // opens: delivery stops, and failures use no attempts. After a pause the circuit is half-open, and delivers the next
 // message as a probe. The ack of a probe closes the circuit, and the failure of a probe opens the circuit again.
@@ -1043,7 +1082,8 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\tRateLimit\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\rR\bmessages\x121\n" +
 	"\x06period\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06period\x12\x14\n" +
-	"\x05burst\x18\x03 \x01(\rR\x05burst\"\xdc\t\n" +
+	"\x05burst\x18\x03 \x01(\rR\x05burst\"\x9c\n" +
+	"\n" +
 	"\rQueueSettings\x12,\n" +
 	"\bordering\x18\x01 \x01(\x0e2\x10.bbq.v1.OrderingR\bordering\x120\n" +
 	"\bdelivery\x18\x02 \x01(\x0e2\x14.bbq.v1.DeliveryModeR\bdelivery\x122\n" +
@@ -1073,7 +1113,8 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\x15max_in_flight_per_key\x18\x15 \x01(\rR\x11maxInFlightPerKey\x12?\n" +
 	"\x0fcircuit_breaker\x18\x16 \x01(\v2\x16.bbq.v1.CircuitBreakerR\x0ecircuitBreaker\x12F\n" +
 	"\x11outcome_retention\x18\x17 \x01(\v2\x19.google.protobuf.DurationR\x10outcomeRetention\x12\"\n" +
-	"\rmax_in_flight\x18\x18 \x01(\rR\vmaxInFlightB\x0f\n" +
+	"\rmax_in_flight\x18\x18 \x01(\rR\vmaxInFlight\x12>\n" +
+	"\x12rate_limit_per_key\x18\x19 \x01(\v2\x11.bbq.v1.RateLimitR\x0frateLimitPerKeyB\x0f\n" +
 	"\r_max_attempts\"\xd2\x02\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +
@@ -1085,7 +1126,7 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\x14is_dead_letter_queue\x18\x06 \x01(\bR\x11isDeadLetterQueue\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe4\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdd\x04\n" +
 	"\n" +
 	"QueueStats\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x1c\n" +
@@ -1100,7 +1141,10 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\rcircuit_state\x18\n" +
 	" \x01(\x0e2\x14.bbq.v1.CircuitStateR\fcircuitState\x12F\n" +
 	"\x11circuit_opened_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\x0fcircuitOpenedAt\x12!\n" +
-	"\fwaiting_keys\x18\f \x01(\x04R\vwaitingKeys\"\xab\x01\n" +
+	"\fwaiting_keys\x18\f \x01(\x04R\vwaitingKeys\x12#\n" +
+	"\rpaused_groups\x18\r \x01(\rR\fpausedGroups\x12)\n" +
+	"\x10throttled_groups\x18\x0e \x01(\rR\x0fthrottledGroups\x12'\n" +
+	"\x0fpaused_messages\x18\x0f \x01(\x04R\x0epausedMessages\"\xab\x01\n" +
 	"\x0eCircuitBreaker\x12\x1a\n" +
 	"\bfailures\x18\x01 \x01(\rR\bfailures\x12G\n" +
 	"\x12max_probe_interval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x10maxProbeInterval\x124\n" +
@@ -1179,20 +1223,21 @@ var file_bbq_v1_queue_proto_depIdxs = []int32{
 	6,  // 13: bbq.v1.QueueSettings.rate_limit:type_name -> bbq.v1.RateLimit
 	10, // 14: bbq.v1.QueueSettings.circuit_breaker:type_name -> bbq.v1.CircuitBreaker
 	12, // 15: bbq.v1.QueueSettings.outcome_retention:type_name -> google.protobuf.Duration
-	7,  // 16: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
-	13, // 17: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
-	9,  // 18: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
-	11, // 19: bbq.v1.Queue.labels:type_name -> bbq.v1.Queue.LabelsEntry
-	13, // 20: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
-	4,  // 21: bbq.v1.QueueStats.circuit_state:type_name -> bbq.v1.CircuitState
-	13, // 22: bbq.v1.QueueStats.circuit_opened_at:type_name -> google.protobuf.Timestamp
-	12, // 23: bbq.v1.CircuitBreaker.max_probe_interval:type_name -> google.protobuf.Duration
-	12, // 24: bbq.v1.CircuitBreaker.max_open:type_name -> google.protobuf.Duration
-	25, // [25:25] is the sub-list for method output_type
-	25, // [25:25] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	6,  // 16: bbq.v1.QueueSettings.rate_limit_per_key:type_name -> bbq.v1.RateLimit
+	7,  // 17: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
+	13, // 18: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
+	9,  // 19: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
+	11, // 20: bbq.v1.Queue.labels:type_name -> bbq.v1.Queue.LabelsEntry
+	13, // 21: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
+	4,  // 22: bbq.v1.QueueStats.circuit_state:type_name -> bbq.v1.CircuitState
+	13, // 23: bbq.v1.QueueStats.circuit_opened_at:type_name -> google.protobuf.Timestamp
+	12, // 24: bbq.v1.CircuitBreaker.max_probe_interval:type_name -> google.protobuf.Duration
+	12, // 25: bbq.v1.CircuitBreaker.max_open:type_name -> google.protobuf.Duration
+	26, // [26:26] is the sub-list for method output_type
+	26, // [26:26] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_queue_proto_init() }

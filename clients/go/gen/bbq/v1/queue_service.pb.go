@@ -628,7 +628,7 @@ type SubscribeRequest struct {
 	ConsumerName string `protobuf:"bytes,5,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer receives
 	// the next message of the queue or key only after settling the previous message. If the queue has a
-	// `processing_timeout`, `rate_limit` or `max_in_flight`, the consumer holds at most `concurrency` messages, so that
+	// `processing_timeout`, `max_in_flight` or any rate, the consumer holds at most `concurrency` messages, so that
 	// each message starts on delivery.
 	//
 	// 0 means that the consumer is responsible for processing ordered messages sequentially.
@@ -1443,7 +1443,9 @@ type NackRequest struct {
 	// nack is not refused.
 	Action NackAction `protobuf:"varint,4,opt,name=action,proto3,enum=bbq.v1.NackAction" json:"action,omitempty"`
 	// The reason why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. The reason is
-	// shown as the message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
+	// shown as the message's last failure, and stored with a dead letter. With SNOOZE, a reason says that this consumer
+	// cannot run the message and another may, as with an unknown kind; ListFailures and ExplainDelivery then show the
+	// message until its next delivery. Ignored with UNSTARTED.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// As in `AckRequest`.
 	Leave         bool `protobuf:"varint,6,opt,name=leave,proto3" json:"leave,omitempty"`
@@ -1928,7 +1930,7 @@ type GetMessageResponse struct {
 	// or because a node stops or hands over its leadership. Pause this long before the next call.
 	RetryAfter *durationpb.Duration `protobuf:"bytes,2,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
 	// The message, if `include_message` is true and the message still exists in its queue or as a dead letter. The
-	// attributes that the server has added are left out unless the caller may manage the queue.
+	// attributes that the server has added are left out unless the caller has READ on the queue.
 	Message *Message `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
 	// The queue that holds the dead letter of a DEAD message. Until the dead letter has moved, this is the source
 	// queue. Empty if there is no dead letter, or the caller may not see the queue.

@@ -49,6 +49,7 @@ class Permission(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     PERMISSION_CONSUME: _ClassVar[Permission]
     PERMISSION_MANAGE: _ClassVar[Permission]
     PERMISSION_ADMIN: _ClassVar[Permission]
+    PERMISSION_READ: _ClassVar[Permission]
 
 class BlockedReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -78,6 +79,8 @@ class BlockedReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BLOCKED_REASON_CRASHING: _ClassVar[BlockedReason]
     BLOCKED_REASON_DROPPED: _ClassVar[BlockedReason]
     BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT: _ClassVar[BlockedReason]
+    BLOCKED_REASON_HELD: _ClassVar[BlockedReason]
+    BLOCKED_REASON_UNHANDLED: _ClassVar[BlockedReason]
 MESSAGE_STATE_UNSPECIFIED: MessageState
 MESSAGE_STATE_READY: MessageState
 MESSAGE_STATE_SCHEDULED: MessageState
@@ -102,6 +105,7 @@ PERMISSION_PUBLISH: Permission
 PERMISSION_CONSUME: Permission
 PERMISSION_MANAGE: Permission
 PERMISSION_ADMIN: Permission
+PERMISSION_READ: Permission
 BLOCKED_REASON_UNSPECIFIED: BlockedReason
 BLOCKED_REASON_NONE: BlockedReason
 BLOCKED_REASON_EMPTY: BlockedReason
@@ -128,6 +132,8 @@ BLOCKED_REASON_WORKER_THROTTLED: BlockedReason
 BLOCKED_REASON_CRASHING: BlockedReason
 BLOCKED_REASON_DROPPED: BlockedReason
 BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT: BlockedReason
+BLOCKED_REASON_HELD: BlockedReason
+BLOCKED_REASON_UNHANDLED: BlockedReason
 
 class GetServerRequest(_message.Message):
     __slots__ = ()
@@ -334,7 +340,7 @@ class PeekMessagesResponse(_message.Message):
     def __init__(self, messages: _Optional[_Iterable[_Union[PeekedMessage, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., queue: _Optional[str] = ...) -> None: ...
 
 class PeekedMessage(_message.Message):
-    __slots__ = ("sequence", "state", "attempts", "published_at", "message", "last_failure", "dead_letter", "ready_at")
+    __slots__ = ("sequence", "state", "attempts", "published_at", "message", "last_failure", "dead_letter", "ready_at", "earlier_errors")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
@@ -343,6 +349,7 @@ class PeekedMessage(_message.Message):
     LAST_FAILURE_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTER_FIELD_NUMBER: _ClassVar[int]
     READY_AT_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_ERRORS_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     state: MessageState
     attempts: int
@@ -351,7 +358,8 @@ class PeekedMessage(_message.Message):
     last_failure: Failure
     dead_letter: DeadLetter
     ready_at: _timestamp_pb2.Timestamp
-    def __init__(self, sequence: _Optional[int] = ..., state: _Optional[_Union[MessageState, str]] = ..., attempts: _Optional[int] = ..., published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., last_failure: _Optional[_Union[Failure, _Mapping]] = ..., dead_letter: _Optional[_Union[DeadLetter, _Mapping]] = ..., ready_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    earlier_errors: _containers.RepeatedCompositeFieldContainer[_message_pb2.EarlierError]
+    def __init__(self, sequence: _Optional[int] = ..., state: _Optional[_Union[MessageState, str]] = ..., attempts: _Optional[int] = ..., published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., last_failure: _Optional[_Union[Failure, _Mapping]] = ..., dead_letter: _Optional[_Union[DeadLetter, _Mapping]] = ..., ready_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., earlier_errors: _Optional[_Iterable[_Union[_message_pb2.EarlierError, _Mapping]]] = ...) -> None: ...
 
 class DeadLetter(_message.Message):
     __slots__ = ("source_queue", "source_sequence", "reason", "attempts")
@@ -366,16 +374,18 @@ class DeadLetter(_message.Message):
     def __init__(self, source_queue: _Optional[str] = ..., source_sequence: _Optional[int] = ..., reason: _Optional[str] = ..., attempts: _Optional[int] = ...) -> None: ...
 
 class Failure(_message.Message):
-    __slots__ = ("error", "consumer_name", "peer", "failed_at")
+    __slots__ = ("error", "consumer_name", "peer", "failed_at", "unhandled")
     ERROR_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_NAME_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     FAILED_AT_FIELD_NUMBER: _ClassVar[int]
+    UNHANDLED_FIELD_NUMBER: _ClassVar[int]
     error: str
     consumer_name: str
     peer: str
     failed_at: _timestamp_pb2.Timestamp
-    def __init__(self, error: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., failed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    unhandled: bool
+    def __init__(self, error: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., failed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., unhandled: _Optional[bool] = ...) -> None: ...
 
 class DeleteMessagesRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_token")
@@ -420,18 +430,20 @@ class PromoteMessagesResponse(_message.Message):
     def __init__(self, promoted: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ..., skipped: _Optional[_Iterable[_Union[SkippedMessages, _Mapping]]] = ...) -> None: ...
 
 class RedriveMessagesRequest(_message.Message):
-    __slots__ = ("queue", "selector", "page_token", "target_queue", "max_messages")
+    __slots__ = ("queue", "selector", "page_token", "target_queue", "max_messages", "body")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     SELECTOR_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     TARGET_QUEUE_FIELD_NUMBER: _ClassVar[int]
     MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    BODY_FIELD_NUMBER: _ClassVar[int]
     queue: str
     selector: MessageSelector
     page_token: str
     target_queue: str
     max_messages: int
-    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ..., target_queue: _Optional[str] = ..., max_messages: _Optional[int] = ...) -> None: ...
+    body: bytes
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ..., target_queue: _Optional[str] = ..., max_messages: _Optional[int] = ..., body: _Optional[bytes] = ...) -> None: ...
 
 class RedriveMessagesResponse(_message.Message):
     __slots__ = ("moved", "next_page_token", "missing", "skipped", "promoted", "queue", "advice")
@@ -450,6 +462,102 @@ class RedriveMessagesResponse(_message.Message):
     queue: str
     advice: str
     def __init__(self, moved: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ..., skipped: _Optional[_Iterable[_Union[SkippedMessages, _Mapping]]] = ..., promoted: _Optional[int] = ..., queue: _Optional[str] = ..., advice: _Optional[str] = ...) -> None: ...
+
+class Hold(_message.Message):
+    __slots__ = ("kind", "fairness_key", "paused_at", "paused_until", "rate_limit", "waiting")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    FAIRNESS_KEY_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_AT_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_UNTIL_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    kind: str
+    fairness_key: str
+    paused_at: _timestamp_pb2.Timestamp
+    paused_until: _timestamp_pb2.Timestamp
+    rate_limit: _queue_pb2.RateLimit
+    waiting: int
+    def __init__(self, kind: _Optional[str] = ..., fairness_key: _Optional[str] = ..., paused_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., rate_limit: _Optional[_Union[_queue_pb2.RateLimit, _Mapping]] = ..., waiting: _Optional[int] = ...) -> None: ...
+
+class UpdateHoldRequest(_message.Message):
+    __slots__ = ("queue", "kind", "fairness_key", "paused", "pause_duration", "rate_limit", "remove_rate_limit")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    FAIRNESS_KEY_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    PAUSE_DURATION_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_RATE_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    kind: str
+    fairness_key: str
+    paused: bool
+    pause_duration: _duration_pb2.Duration
+    rate_limit: _queue_pb2.RateLimit
+    remove_rate_limit: bool
+    def __init__(self, queue: _Optional[str] = ..., kind: _Optional[str] = ..., fairness_key: _Optional[str] = ..., paused: _Optional[bool] = ..., pause_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., rate_limit: _Optional[_Union[_queue_pb2.RateLimit, _Mapping]] = ..., remove_rate_limit: _Optional[bool] = ...) -> None: ...
+
+class UpdateHoldResponse(_message.Message):
+    __slots__ = ("hold", "changed")
+    HOLD_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
+    hold: Hold
+    changed: bool
+    def __init__(self, hold: _Optional[_Union[Hold, _Mapping]] = ..., changed: _Optional[bool] = ...) -> None: ...
+
+class ListHoldsRequest(_message.Message):
+    __slots__ = ("queue",)
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    def __init__(self, queue: _Optional[str] = ...) -> None: ...
+
+class ListHoldsResponse(_message.Message):
+    __slots__ = ("holds",)
+    HOLDS_FIELD_NUMBER: _ClassVar[int]
+    holds: _containers.RepeatedCompositeFieldContainer[Hold]
+    def __init__(self, holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ...) -> None: ...
+
+class ListBacklogsRequest(_message.Message):
+    __slots__ = ("queue", "max_groups")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    MAX_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    max_groups: int
+    def __init__(self, queue: _Optional[str] = ..., max_groups: _Optional[int] = ...) -> None: ...
+
+class ListBacklogsResponse(_message.Message):
+    __slots__ = ("kinds", "keys", "estimated")
+    KINDS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    ESTIMATED_FIELD_NUMBER: _ClassVar[int]
+    kinds: _containers.RepeatedCompositeFieldContainer[Backlog]
+    keys: _containers.RepeatedCompositeFieldContainer[Backlog]
+    estimated: bool
+    def __init__(self, kinds: _Optional[_Iterable[_Union[Backlog, _Mapping]]] = ..., keys: _Optional[_Iterable[_Union[Backlog, _Mapping]]] = ..., estimated: _Optional[bool] = ...) -> None: ...
+
+class Backlog(_message.Message):
+    __slots__ = ("kind", "fairness_key", "ordering_key", "ready", "retrying", "scheduled", "leased", "oldest_published_at", "oldest_sequence", "oldest_id")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    FAIRNESS_KEY_FIELD_NUMBER: _ClassVar[int]
+    ORDERING_KEY_FIELD_NUMBER: _ClassVar[int]
+    READY_FIELD_NUMBER: _ClassVar[int]
+    RETRYING_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULED_FIELD_NUMBER: _ClassVar[int]
+    LEASED_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_PUBLISHED_AT_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_ID_FIELD_NUMBER: _ClassVar[int]
+    kind: str
+    fairness_key: str
+    ordering_key: str
+    ready: int
+    retrying: int
+    scheduled: int
+    leased: int
+    oldest_published_at: _timestamp_pb2.Timestamp
+    oldest_sequence: int
+    oldest_id: str
+    def __init__(self, kind: _Optional[str] = ..., fairness_key: _Optional[str] = ..., ordering_key: _Optional[str] = ..., ready: _Optional[int] = ..., retrying: _Optional[int] = ..., scheduled: _Optional[int] = ..., leased: _Optional[int] = ..., oldest_published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., oldest_sequence: _Optional[int] = ..., oldest_id: _Optional[str] = ...) -> None: ...
 
 class SkippedMessages(_message.Message):
     __slots__ = ("reason", "count")
@@ -967,7 +1075,7 @@ class FailureGroup(_message.Message):
     def __init__(self, id: _Optional[str] = ..., summary: _Optional[str] = ..., retrying: _Optional[int] = ..., dead: _Optional[int] = ..., examples: _Optional[_Iterable[_Union[FailedMessage, _Mapping]]] = ...) -> None: ...
 
 class FailedMessage(_message.Message):
-    __slots__ = ("queue", "sequence", "dead", "attempts", "failure", "retry_at", "body_prefix", "id", "kind")
+    __slots__ = ("queue", "sequence", "dead", "attempts", "failure", "retry_at", "body_prefix", "id", "kind", "earlier_errors")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     DEAD_FIELD_NUMBER: _ClassVar[int]
@@ -977,6 +1085,7 @@ class FailedMessage(_message.Message):
     BODY_PREFIX_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_ERRORS_FIELD_NUMBER: _ClassVar[int]
     queue: str
     sequence: int
     dead: bool
@@ -986,7 +1095,8 @@ class FailedMessage(_message.Message):
     body_prefix: bytes
     id: str
     kind: str
-    def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: _Optional[bool] = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
+    earlier_errors: _containers.RepeatedCompositeFieldContainer[_message_pb2.EarlierError]
+    def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: _Optional[bool] = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ..., earlier_errors: _Optional[_Iterable[_Union[_message_pb2.EarlierError, _Mapping]]] = ...) -> None: ...
 
 class ExplainDeliveryRequest(_message.Message):
     __slots__ = ("queue", "topic", "sequence", "routing_key", "attributes")

@@ -6,7 +6,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from collections.abc import Mapping as _Mapping
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
@@ -120,7 +120,7 @@ class Message(_message.Message):
     def __init__(self, body: _Optional[bytes] = ..., attributes: _Optional[_Mapping[str, str]] = ..., ordering_key: _Optional[str] = ..., priority: _Optional[int] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., time_to_live: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., deduplication_id: _Optional[str] = ..., fairness_key: _Optional[str] = ..., id: _Optional[str] = ..., if_exists: _Optional[_Union[IfExists, str]] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class MessageStatus(_message.Message):
-    __slots__ = ("id", "state", "sequence", "published_at", "ready_at", "started_at", "finished_at", "attempts", "last_error", "progress", "result", "result_dropped", "cancel_requested", "drop_reason", "version", "kind")
+    __slots__ = ("id", "state", "sequence", "published_at", "ready_at", "started_at", "finished_at", "attempts", "last_error", "progress", "result", "result_dropped", "cancel_requested", "drop_reason", "version", "kind", "earlier_errors", "pause")
     ID_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +137,8 @@ class MessageStatus(_message.Message):
     DROP_REASON_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_ERRORS_FIELD_NUMBER: _ClassVar[int]
+    PAUSE_FIELD_NUMBER: _ClassVar[int]
     id: str
     state: JobState
     sequence: int
@@ -153,7 +155,29 @@ class MessageStatus(_message.Message):
     drop_reason: DropReason
     version: int
     kind: str
-    def __init__(self, id: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., sequence: _Optional[int] = ..., published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ready_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., progress: _Optional[bytes] = ..., result: _Optional[bytes] = ..., result_dropped: _Optional[bool] = ..., cancel_requested: _Optional[bool] = ..., drop_reason: _Optional[_Union[DropReason, str]] = ..., version: _Optional[int] = ..., kind: _Optional[str] = ...) -> None: ...
+    earlier_errors: _containers.RepeatedCompositeFieldContainer[EarlierError]
+    pause: Pause
+    def __init__(self, id: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., sequence: _Optional[int] = ..., published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ready_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., progress: _Optional[bytes] = ..., result: _Optional[bytes] = ..., result_dropped: _Optional[bool] = ..., cancel_requested: _Optional[bool] = ..., drop_reason: _Optional[_Union[DropReason, str]] = ..., version: _Optional[int] = ..., kind: _Optional[str] = ..., earlier_errors: _Optional[_Iterable[_Union[EarlierError, _Mapping]]] = ..., pause: _Optional[_Union[Pause, _Mapping]] = ...) -> None: ...
+
+class EarlierError(_message.Message):
+    __slots__ = ("error", "failed_at")
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    FAILED_AT_FIELD_NUMBER: _ClassVar[int]
+    error: str
+    failed_at: _timestamp_pb2.Timestamp
+    def __init__(self, error: _Optional[str] = ..., failed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class Pause(_message.Message):
+    __slots__ = ("kind", "fairness_key", "paused_at", "paused_until")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    FAIRNESS_KEY_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_AT_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_UNTIL_FIELD_NUMBER: _ClassVar[int]
+    kind: str
+    fairness_key: str
+    paused_at: _timestamp_pb2.Timestamp
+    paused_until: _timestamp_pb2.Timestamp
+    def __init__(self, kind: _Optional[str] = ..., fairness_key: _Optional[str] = ..., paused_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class Delivery(_message.Message):
     __slots__ = ("receipt", "sequence", "attempt", "published_at", "lease_expires_at", "message", "lease_remaining", "last_attempt", "lease_duration", "ack_first", "start_first", "previous_attempt")

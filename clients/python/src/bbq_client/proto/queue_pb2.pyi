@@ -83,7 +83,7 @@ class RateLimit(_message.Message):
     def __init__(self, messages: _Optional[int] = ..., period: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., burst: _Optional[int] = ...) -> None: ...
 
 class QueueSettings(_message.Message):
-    __slots__ = ("ordering", "delivery", "durability", "lease_duration", "max_attempts", "retry_backoff", "dead_letter_queue", "time_to_live", "max_messages", "max_bytes", "overflow", "deduplication_window", "single_active_consumer", "paused", "description", "processing_timeout", "delay", "discard_dead_letters", "dead_letter_expired", "rate_limit", "max_in_flight_per_key", "circuit_breaker", "outcome_retention", "max_in_flight")
+    __slots__ = ("ordering", "delivery", "durability", "lease_duration", "max_attempts", "retry_backoff", "dead_letter_queue", "time_to_live", "max_messages", "max_bytes", "overflow", "deduplication_window", "single_active_consumer", "paused", "description", "processing_timeout", "delay", "discard_dead_letters", "dead_letter_expired", "rate_limit", "max_in_flight_per_key", "circuit_breaker", "outcome_retention", "max_in_flight", "rate_limit_per_key")
     ORDERING_FIELD_NUMBER: _ClassVar[int]
     DELIVERY_FIELD_NUMBER: _ClassVar[int]
     DURABILITY_FIELD_NUMBER: _ClassVar[int]
@@ -108,6 +108,7 @@ class QueueSettings(_message.Message):
     CIRCUIT_BREAKER_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_RETENTION_FIELD_NUMBER: _ClassVar[int]
     MAX_IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
+    RATE_LIMIT_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     ordering: Ordering
     delivery: DeliveryMode
     durability: Durability
@@ -132,7 +133,8 @@ class QueueSettings(_message.Message):
     circuit_breaker: CircuitBreaker
     outcome_retention: _duration_pb2.Duration
     max_in_flight: int
-    def __init__(self, ordering: _Optional[_Union[Ordering, str]] = ..., delivery: _Optional[_Union[DeliveryMode, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., retry_backoff: _Optional[_Union[RetryBackoff, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., time_to_live: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_messages: _Optional[int] = ..., max_bytes: _Optional[int] = ..., overflow: _Optional[_Union[Overflow, str]] = ..., deduplication_window: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., single_active_consumer: _Optional[bool] = ..., paused: _Optional[bool] = ..., description: _Optional[str] = ..., processing_timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., discard_dead_letters: _Optional[bool] = ..., dead_letter_expired: _Optional[bool] = ..., rate_limit: _Optional[_Union[RateLimit, _Mapping]] = ..., max_in_flight_per_key: _Optional[int] = ..., circuit_breaker: _Optional[_Union[CircuitBreaker, _Mapping]] = ..., outcome_retention: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_in_flight: _Optional[int] = ...) -> None: ...
+    rate_limit_per_key: RateLimit
+    def __init__(self, ordering: _Optional[_Union[Ordering, str]] = ..., delivery: _Optional[_Union[DeliveryMode, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., retry_backoff: _Optional[_Union[RetryBackoff, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., time_to_live: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_messages: _Optional[int] = ..., max_bytes: _Optional[int] = ..., overflow: _Optional[_Union[Overflow, str]] = ..., deduplication_window: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., single_active_consumer: _Optional[bool] = ..., paused: _Optional[bool] = ..., description: _Optional[str] = ..., processing_timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., discard_dead_letters: _Optional[bool] = ..., dead_letter_expired: _Optional[bool] = ..., rate_limit: _Optional[_Union[RateLimit, _Mapping]] = ..., max_in_flight_per_key: _Optional[int] = ..., circuit_breaker: _Optional[_Union[CircuitBreaker, _Mapping]] = ..., outcome_retention: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_in_flight: _Optional[int] = ..., rate_limit_per_key: _Optional[_Union[RateLimit, _Mapping]] = ...) -> None: ...
 
 class Queue(_message.Message):
     __slots__ = ("name", "settings", "created_at", "stats", "labels", "is_dead_letter_queue")
@@ -158,7 +160,7 @@ class Queue(_message.Message):
     def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[QueueSettings, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., stats: _Optional[_Union[QueueStats, _Mapping]] = ..., labels: _Optional[_Mapping[str, str]] = ..., is_dead_letter_queue: _Optional[bool] = ...) -> None: ...
 
 class QueueStats(_message.Message):
-    __slots__ = ("ready", "scheduled", "retrying", "leased", "bytes", "consumers", "oldest_published_at", "dead_letter_pending", "blocked", "circuit_state", "circuit_opened_at", "waiting_keys")
+    __slots__ = ("ready", "scheduled", "retrying", "leased", "bytes", "consumers", "oldest_published_at", "dead_letter_pending", "blocked", "circuit_state", "circuit_opened_at", "waiting_keys", "paused_groups", "throttled_groups", "paused_messages")
     READY_FIELD_NUMBER: _ClassVar[int]
     SCHEDULED_FIELD_NUMBER: _ClassVar[int]
     RETRYING_FIELD_NUMBER: _ClassVar[int]
@@ -171,6 +173,9 @@ class QueueStats(_message.Message):
     CIRCUIT_STATE_FIELD_NUMBER: _ClassVar[int]
     CIRCUIT_OPENED_AT_FIELD_NUMBER: _ClassVar[int]
     WAITING_KEYS_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    THROTTLED_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     ready: int
     scheduled: int
     retrying: int
@@ -183,7 +188,10 @@ class QueueStats(_message.Message):
     circuit_state: CircuitState
     circuit_opened_at: _timestamp_pb2.Timestamp
     waiting_keys: int
-    def __init__(self, ready: _Optional[int] = ..., scheduled: _Optional[int] = ..., retrying: _Optional[int] = ..., leased: _Optional[int] = ..., bytes: _Optional[int] = ..., consumers: _Optional[int] = ..., oldest_published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., dead_letter_pending: _Optional[int] = ..., blocked: _Optional[int] = ..., circuit_state: _Optional[_Union[CircuitState, str]] = ..., circuit_opened_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., waiting_keys: _Optional[int] = ...) -> None: ...
+    paused_groups: int
+    throttled_groups: int
+    paused_messages: int
+    def __init__(self, ready: _Optional[int] = ..., scheduled: _Optional[int] = ..., retrying: _Optional[int] = ..., leased: _Optional[int] = ..., bytes: _Optional[int] = ..., consumers: _Optional[int] = ..., oldest_published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., dead_letter_pending: _Optional[int] = ..., blocked: _Optional[int] = ..., circuit_state: _Optional[_Union[CircuitState, str]] = ..., circuit_opened_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., waiting_keys: _Optional[int] = ..., paused_groups: _Optional[int] = ..., throttled_groups: _Optional[int] = ..., paused_messages: _Optional[int] = ...) -> None: ...
 
 class CircuitBreaker(_message.Message):
     __slots__ = ("failures", "max_probe_interval", "max_open")

@@ -77,7 +77,13 @@ impl Script {
             let source = dead_letter_source(&message.content).or(own_queue);
             let Some(to) = source.filter(|_| is_selected) else { continue };
             let target = self.handle().show(to.clone()).await?.record;
-            let moves = vec![MessageMove { message, sub_queue, to, if_replaced: crate::IfReplaced::Skip }];
+            let moves = vec![MessageMove {
+                body: None,
+                message,
+                sub_queue,
+                to,
+                if_replaced: crate::IfReplaced::Skip,
+            }];
             if self.handle().move_messages(queue.parse().unwrap(), moves).await?.messages == 1 {
                 self.names.add_message(
                     Place { queue: target.id, sequence: target.next_sequence },

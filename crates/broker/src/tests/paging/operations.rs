@@ -107,6 +107,7 @@ async fn single_messages_can_be_explained_deleted_promoted_and_moved() {
         let handle = &paging.rig.handle;
         let other = "other".parse::<QueueName>().unwrap();
         let target = ExplainTarget {
+            kind_group: None,
             sequence: Sequence(1001),
             priority: Priority::default(),
             key: None,
@@ -130,6 +131,7 @@ async fn single_messages_can_be_explained_deleted_promoted_and_moved() {
 
         handle.create(other.clone(), QueueSettings::default()).await.unwrap();
         let to_move = |PeekedMessage { message, sub_queue, .. }| MessageMove {
+            body: None,
             message,
             sub_queue,
             to: other.clone(),

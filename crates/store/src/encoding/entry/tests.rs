@@ -70,6 +70,7 @@ fn queue_commands() -> Vec<Golden> {
             max_open: Millis(26),
         }),
         outcome_retention: Millis(27),
+        rate_limit_per_key: None,
         max_in_flight: None,
     };
     let fields: &[&[u8]] = &[

@@ -49,6 +49,12 @@ const (
 	// AdminServiceRedriveMessagesProcedure is the procedure name of the AdminService's RedriveMessages
 	// RPC.
 	AdminServiceRedriveMessagesProcedure = "/bbq.v1.AdminService/RedriveMessages"
+	// AdminServiceUpdateHoldProcedure is the procedure name of the AdminService's UpdateHold RPC.
+	AdminServiceUpdateHoldProcedure = "/bbq.v1.AdminService/UpdateHold"
+	// AdminServiceListHoldsProcedure is the procedure name of the AdminService's ListHolds RPC.
+	AdminServiceListHoldsProcedure = "/bbq.v1.AdminService/ListHolds"
+	// AdminServiceListBacklogsProcedure is the procedure name of the AdminService's ListBacklogs RPC.
+	AdminServiceListBacklogsProcedure = "/bbq.v1.AdminService/ListBacklogs"
 	// AdminServiceCreateTopicProcedure is the procedure name of the AdminService's CreateTopic RPC.
 	AdminServiceCreateTopicProcedure = "/bbq.v1.AdminService/CreateTopic"
 	// AdminServiceUpdateTopicProcedure is the procedure name of the AdminService's UpdateTopic RPC.
@@ -189,6 +195,30 @@ var (
 			StreamType: connect.StreamTypeUnary,
 			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("RedriveMessages"),
 			Procedure:  AdminServiceRedriveMessagesProcedure,
+		}
+	})
+	adminServiceUpdateHoldSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("UpdateHold"),
+			Procedure:        AdminServiceUpdateHoldProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	adminServiceListHoldsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ListHolds"),
+			Procedure:        AdminServiceListHoldsProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceListBacklogsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ListBacklogs"),
+			Procedure:        AdminServiceListBacklogsProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
 		}
 	})
 	adminServiceCreateTopicSpec = sync.OnceValue(func() connect.Spec {
@@ -417,9 +447,25 @@ type AdminServiceClient interface {
 	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`. Leased
 	// messages are skipped. A message keeps the rest of its `Message.delay` unless the target is ordered. A full target
 	// ends the call, whatever the target's `overflow`; a call that could change nothing then fails with QUEUE_FULL. A
-	// dead letter that is still pending in the source queue moves to the end of the source queue, even if that queue is
-	// full.
+	// dead letter that is still pending in the source queue moves back into the source queue, even if that queue is
+	// full. In an UNORDERED queue, redriven dead letters and promoted retries take turns with the other messages.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error)
+	// Pauses, resumes or throttles the messages of one kind or one fairness key. The messages wait in the queue and use
+	// no attempts, while all other messages pass them. Leased messages are not affected. Fails with FAILED_PRECONDITION
+	// (HOLD_NOT_SUPPORTED) in a FIFO or BY_KEY queue. A queue can hold 100 kinds and 1,000 keys. Needs cluster version
+	// 24.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	UpdateHold(context.Context, *v1.UpdateHoldRequest) (*v1.UpdateHoldResponse, error)
+	// Lists the kinds and fairness keys that are paused or have their own rate.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListHolds(context.Context, *v1.ListHoldsRequest) (*v1.ListHoldsResponse, error)
+	// Counts a queue's messages by kind and by key, and returns the largest backlogs. In a queue of more than 16,000
+	// messages or 32 MiB, the counts are estimated from samples.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListBacklogs(context.Context, *v1.ListBacklogsRequest) (*v1.ListBacklogsResponse, error)
 	// Creates a topic. Succeeds if the topic already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
 	// Changes the settings of a topic. Needs cluster version 22.
@@ -434,12 +480,12 @@ type AdminServiceClient interface {
 	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical binding exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
 	// Creates a schedule. Succeeds if the schedule already exists with the same `spec`, even after a pause, and fails
-	// with ALREADY_EXISTS (SCHEDULE_EXISTS) otherwise. Every call on a schedule needs the MANAGE permission on the
+	// with ALREADY_EXISTS (SCHEDULE_EXISTS) otherwise. Every change of a schedule needs the MANAGE permission on the
 	// schedule's queue.
 	CreateSchedule(context.Context, *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error)
 	// Returns a schedule. Fails with NOT_FOUND (SCHEDULE_NOT_FOUND).
 	GetSchedule(context.Context, *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error)
-	// Lists the schedules that the caller may manage, ordered by name.
+	// Lists the schedules of the queues that the caller may read, ordered by name.
 	ListSchedules(context.Context, *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error)
 	// Changes a schedule. After a resume, or a change of `cron` or `time_zone`, the schedule continues with the next
 	// time from now. To declare a schedule at a program's start, set `allow_missing` and no `update_mask`.
@@ -475,8 +521,8 @@ type AdminServiceClient interface {
 	//
 	// Unstable: may change in a minor release before 1.0.
 	ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error)
-	// Groups a queue's failed messages by error. Failed messages are the retrying messages and the dead letters. Each
-	// call scans up to 50,000 failed messages.
+	// Groups a queue's failed messages by error. Failed messages are the retrying messages, the dead letters, and the
+	// messages that wait for another consumer (`Failure.unhandled`). Each call scans up to 50,000 failed messages.
 	//
 	// Unstable: may change in a minor release before 1.0.
 	ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error)
@@ -577,9 +623,25 @@ type AdminServiceHandler interface {
 	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`. Leased
 	// messages are skipped. A message keeps the rest of its `Message.delay` unless the target is ordered. A full target
 	// ends the call, whatever the target's `overflow`; a call that could change nothing then fails with QUEUE_FULL. A
-	// dead letter that is still pending in the source queue moves to the end of the source queue, even if that queue is
-	// full.
+	// dead letter that is still pending in the source queue moves back into the source queue, even if that queue is
+	// full. In an UNORDERED queue, redriven dead letters and promoted retries take turns with the other messages.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error)
+	// Pauses, resumes or throttles the messages of one kind or one fairness key. The messages wait in the queue and use
+	// no attempts, while all other messages pass them. Leased messages are not affected. Fails with FAILED_PRECONDITION
+	// (HOLD_NOT_SUPPORTED) in a FIFO or BY_KEY queue. A queue can hold 100 kinds and 1,000 keys. Needs cluster version
+	// 24.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	UpdateHold(context.Context, *v1.UpdateHoldRequest) (*v1.UpdateHoldResponse, error)
+	// Lists the kinds and fairness keys that are paused or have their own rate.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListHolds(context.Context, *v1.ListHoldsRequest) (*v1.ListHoldsResponse, error)
+	// Counts a queue's messages by kind and by key, and returns the largest backlogs. In a queue of more than 16,000
+	// messages or 32 MiB, the counts are estimated from samples.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListBacklogs(context.Context, *v1.ListBacklogsRequest) (*v1.ListBacklogsResponse, error)
 	// Creates a topic. Succeeds if the topic already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
 	// Changes the settings of a topic. Needs cluster version 22.
@@ -594,12 +656,12 @@ type AdminServiceHandler interface {
 	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical binding exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
 	// Creates a schedule. Succeeds if the schedule already exists with the same `spec`, even after a pause, and fails
-	// with ALREADY_EXISTS (SCHEDULE_EXISTS) otherwise. Every call on a schedule needs the MANAGE permission on the
+	// with ALREADY_EXISTS (SCHEDULE_EXISTS) otherwise. Every change of a schedule needs the MANAGE permission on the
 	// schedule's queue.
 	CreateSchedule(context.Context, *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error)
 	// Returns a schedule. Fails with NOT_FOUND (SCHEDULE_NOT_FOUND).
 	GetSchedule(context.Context, *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error)
-	// Lists the schedules that the caller may manage, ordered by name.
+	// Lists the schedules of the queues that the caller may read, ordered by name.
 	ListSchedules(context.Context, *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error)
 	// Changes a schedule. After a resume, or a change of `cron` or `time_zone`, the schedule continues with the next
 	// time from now. To declare a schedule at a program's start, set `allow_missing` and no `update_mask`.
@@ -635,8 +697,8 @@ type AdminServiceHandler interface {
 	//
 	// Unstable: may change in a minor release before 1.0.
 	ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error)
-	// Groups a queue's failed messages by error. Failed messages are the retrying messages and the dead letters. Each
-	// call scans up to 50,000 failed messages.
+	// Groups a queue's failed messages by error. Failed messages are the retrying messages, the dead letters, and the
+	// messages that wait for another consumer (`Failure.unhandled`). Each call scans up to 50,000 failed messages.
 	//
 	// Unstable: may change in a minor release before 1.0.
 	ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error)
@@ -675,6 +737,9 @@ func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler
 		connect.Method{Spec: adminServiceDeleteMessagesSpec(), Handler: adapter.deleteMessages},
 		connect.Method{Spec: adminServicePromoteMessagesSpec(), Handler: adapter.promoteMessages},
 		connect.Method{Spec: adminServiceRedriveMessagesSpec(), Handler: adapter.redriveMessages},
+		connect.Method{Spec: adminServiceUpdateHoldSpec(), Handler: adapter.updateHold},
+		connect.Method{Spec: adminServiceListHoldsSpec(), Handler: adapter.listHolds},
+		connect.Method{Spec: adminServiceListBacklogsSpec(), Handler: adapter.listBacklogs},
 		connect.Method{Spec: adminServiceCreateTopicSpec(), Handler: adapter.createTopic},
 		connect.Method{Spec: adminServiceUpdateTopicSpec(), Handler: adapter.updateTopic},
 		connect.Method{Spec: adminServiceListTopicsSpec(), Handler: adapter.listTopics},
@@ -778,6 +843,18 @@ func (UnimplementedAdminServiceHandler) PromoteMessages(context.Context, *v1.Pro
 
 func (UnimplementedAdminServiceHandler) RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.RedriveMessages is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) UpdateHold(context.Context, *v1.UpdateHoldRequest) (*v1.UpdateHoldResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.UpdateHold is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) ListHolds(context.Context, *v1.ListHoldsRequest) (*v1.ListHoldsResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ListHolds is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) ListBacklogs(context.Context, *v1.ListBacklogsRequest) (*v1.ListBacklogsResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ListBacklogs is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error) {
@@ -967,6 +1044,30 @@ func (c *adminServiceClient) PromoteMessages(ctx context.Context, req *v1.Promot
 func (c *adminServiceClient) RedriveMessages(ctx context.Context, req *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error) {
 	var res v1.RedriveMessagesResponse
 	if err := c.client.CallUnary(ctx, adminServiceRedriveMessagesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) UpdateHold(ctx context.Context, req *v1.UpdateHoldRequest) (*v1.UpdateHoldResponse, error) {
+	var res v1.UpdateHoldResponse
+	if err := c.client.CallUnary(ctx, adminServiceUpdateHoldSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ListHolds(ctx context.Context, req *v1.ListHoldsRequest) (*v1.ListHoldsResponse, error) {
+	var res v1.ListHoldsResponse
+	if err := c.client.CallUnary(ctx, adminServiceListHoldsSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ListBacklogs(ctx context.Context, req *v1.ListBacklogsRequest) (*v1.ListBacklogsResponse, error) {
+	var res v1.ListBacklogsResponse
+	if err := c.client.CallUnary(ctx, adminServiceListBacklogsSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -1300,6 +1401,42 @@ func (h adminServiceHandler) redriveMessages(ctx context.Context, _ connect.Spec
 		return err
 	}
 	res, err := h.svc.RedriveMessages(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) updateHold(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.UpdateHoldRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.UpdateHold(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) listHolds(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListHoldsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListHolds(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) listBacklogs(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListBacklogsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListBacklogs(ctx, &req)
 	if err != nil {
 		return err
 	}

@@ -159,11 +159,11 @@ type QueueServiceClient interface {
 	// Returns the state or outcome of the newest message with an ID, and can wait for the message to finish or change.
 	// Fails with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or the outcome is older than the queue's
 	// `outcome_retention`. The token name that published the message needs PUBLISH, and any other token name needs
-	// MANAGE. If the newest message is gone while an older message with the ID still runs, the state is RUNNING until
+	// READ. If the newest message is gone while an older message with the ID still runs, the state is RUNNING until
 	// the older message ends.
 	GetMessage(context.Context, *v1.GetMessageRequest) (*v1.GetMessageResponse, error)
-	// Removes a waiting message by ID, or asks the consumer of a running message to stop. Errors and permissions are
-	// the same as for GetMessage.
+	// Removes a waiting message by ID, or asks the consumer of a running message to stop. Errors are the same as for
+	// GetMessage. The token name that published the message needs PUBLISH, and any other token name needs MANAGE.
 	CancelMessage(context.Context, *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error)
 }
 
@@ -227,11 +227,11 @@ type QueueServiceHandler interface {
 	// Returns the state or outcome of the newest message with an ID, and can wait for the message to finish or change.
 	// Fails with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or the outcome is older than the queue's
 	// `outcome_retention`. The token name that published the message needs PUBLISH, and any other token name needs
-	// MANAGE. If the newest message is gone while an older message with the ID still runs, the state is RUNNING until
+	// READ. If the newest message is gone while an older message with the ID still runs, the state is RUNNING until
 	// the older message ends.
 	GetMessage(context.Context, *v1.GetMessageRequest) (*v1.GetMessageResponse, error)
-	// Removes a waiting message by ID, or asks the consumer of a running message to stop. Errors and permissions are
-	// the same as for GetMessage.
+	// Removes a waiting message by ID, or asks the consumer of a running message to stop. Errors are the same as for
+	// GetMessage. The token name that published the message needs PUBLISH, and any other token name needs MANAGE.
 	CancelMessage(context.Context, *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error)
 }
 

@@ -12,7 +12,7 @@ import type { Message as Message$1 } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/message.proto.
  */
 export const file_bbq_v1_message: GenFile = /*@__PURE__*/
-  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIqEDCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJEgoKAmlkGAkgASgJEiMKCWlmX2V4aXN0cxgKIAEoDjIQLmJicS52MS5JZkV4aXN0cxIuCgpkZWxpdmVyX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRraW5kGAwgASgJGjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBItEDCg1NZXNzYWdlU3RhdHVzEgoKAmlkGAEgASgJEh8KBXN0YXRlGAIgASgOMhAuYmJxLnYxLkpvYlN0YXRlEhAKCHNlcXVlbmNlGAMgASgEEjAKDHB1Ymxpc2hlZF9hdBgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLAoIcmVhZHlfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCnN0YXJ0ZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi8KC2ZpbmlzaGVkX2F0GAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIQCghhdHRlbXB0cxgIIAEoDRISCgpsYXN0X2Vycm9yGAkgASgJEhAKCHByb2dyZXNzGAogASgMEg4KBnJlc3VsdBgLIAEoDBIWCg5yZXN1bHRfZHJvcHBlZBgMIAEoCBIYChBjYW5jZWxfcmVxdWVzdGVkGA0gASgIEicKC2Ryb3BfcmVhc29uGA4gASgOMhIuYmJxLnYxLkRyb3BSZWFzb24SDwoHdmVyc2lvbhgPIAEoBhIMCgRraW5kGBAgASgJIpsDCghEZWxpdmVyeRIPCgdyZWNlaXB0GAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEg8KB2F0dGVtcHQYAyABKA0SMAoMcHVibGlzaGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsZWFzZV9leHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIgCgdtZXNzYWdlGAYgASgLMg8uYmJxLnYxLk1lc3NhZ2USMgoPbGVhc2VfcmVtYWluaW5nGAcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGxhc3RfYXR0ZW1wdBgIIAEoCBIxCg5sZWFzZV9kdXJhdGlvbhgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIRCglhY2tfZmlyc3QYCiABKAgSEwoLc3RhcnRfZmlyc3QYCyABKAgSLAoQcHJldmlvdXNfYXR0ZW1wdBgMIAEoDjISLmJicS52MS5BdHRlbXB0RW5kIk8KDlJlY2VpcHRGYWlsdXJlEg8KB3JlY2VpcHQYASABKAkSLAoGcmVhc29uGAIgASgOMhwuYmJxLnYxLlJlY2VpcHRGYWlsdXJlUmVhc29uKlAKCElmRXhpc3RzEhkKFUlGX0VYSVNUU19VTlNQRUNJRklFRBAAEhIKDklGX0VYSVNUU19LRUVQEAESFQoRSUZfRVhJU1RTX1JFUExBQ0UQAiqOAgoISm9iU3RhdGUSGQoVSk9CX1NUQVRFX1VOU1BFQ0lGSUVEEAASFwoTSk9CX1NUQVRFX1NDSEVEVUxFRBABEhMKD0pPQl9TVEFURV9SRUFEWRACEhUKEUpPQl9TVEFURV9SVU5OSU5HEAMSFgoSSk9CX1NUQVRFX1JFVFJZSU5HEAQSFwoTSk9CX1NUQVRFX1NVQ0NFRURFRBAFEhIKDkpPQl9TVEFURV9ERUFEEAYSFwoTSk9CX1NUQVRFX0NBTkNFTExFRBAHEhUKEUpPQl9TVEFURV9FWFBJUkVEEAgSFQoRSk9CX1NUQVRFX0RST1BQRUQQCRIWChJKT0JfU1RBVEVfUkVQTEFDRUQQCiqLAQoKRHJvcFJlYXNvbhIbChdEUk9QX1JFQVNPTl9VTlNQRUNJRklFRBAAEhYKEkRST1BfUkVBU09OX1BVUkdFRBABEhcKE0RST1BfUkVBU09OX0RFTEVURUQQAhIVChFEUk9QX1JFQVNPTl9NT1ZFRBADEhgKFERST1BfUkVBU09OX09WRVJGTE9XEAQqVwoKQXR0ZW1wdEVuZBIbChdBVFRFTVBUX0VORF9VTlNQRUNJRklFRBAAEhYKEkFUVEVNUFRfRU5EX05BQ0tFRBABEhQKEEFUVEVNUFRfRU5EX0xPU1QQAiqeAgoUUmVjZWlwdEZhaWx1cmVSZWFzb24SJgoiUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9VTlNQRUNJRklFRBAAEiUKIVJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fU1VQRVJTRURFRBABEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fRVhQSVJFRBACEh8KG1JFQ0VJUFRfRkFJTFVSRV9SRUFTT05fR09ORRADEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fSU5WQUxJRBAEEigKJFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fREVBRF9MRVRURVJFRBAFEiQKIFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fVElNRURfT1VUEAZCYAoGYmJxLnYxQgxNZXNzYWdlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxogIDQkJRqgIGQmJxLlYxygIGQmJxXFYx6gIHQmJxOjpWMWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIqEDCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJEgoKAmlkGAkgASgJEiMKCWlmX2V4aXN0cxgKIAEoDjIQLmJicS52MS5JZkV4aXN0cxIuCgpkZWxpdmVyX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRraW5kGAwgASgJGjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIp0ECg1NZXNzYWdlU3RhdHVzEgoKAmlkGAEgASgJEh8KBXN0YXRlGAIgASgOMhAuYmJxLnYxLkpvYlN0YXRlEhAKCHNlcXVlbmNlGAMgASgEEjAKDHB1Ymxpc2hlZF9hdBgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLAoIcmVhZHlfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCnN0YXJ0ZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi8KC2ZpbmlzaGVkX2F0GAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIQCghhdHRlbXB0cxgIIAEoDRISCgpsYXN0X2Vycm9yGAkgASgJEhAKCHByb2dyZXNzGAogASgMEg4KBnJlc3VsdBgLIAEoDBIWCg5yZXN1bHRfZHJvcHBlZBgMIAEoCBIYChBjYW5jZWxfcmVxdWVzdGVkGA0gASgIEicKC2Ryb3BfcmVhc29uGA4gASgOMhIuYmJxLnYxLkRyb3BSZWFzb24SDwoHdmVyc2lvbhgPIAEoBhIMCgRraW5kGBAgASgJEiwKDmVhcmxpZXJfZXJyb3JzGBEgAygLMhQuYmJxLnYxLkVhcmxpZXJFcnJvchIcCgVwYXVzZRgSIAEoCzINLmJicS52MS5QYXVzZSJMCgxFYXJsaWVyRXJyb3ISDQoFZXJyb3IYASABKAkSLQoJZmFpbGVkX2F0GAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCKMAQoFUGF1c2USDAoEa2luZBgBIAEoCRIUCgxmYWlybmVzc19rZXkYAiABKAkSLQoJcGF1c2VkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIwCgxwYXVzZWRfdW50aWwYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIpsDCghEZWxpdmVyeRIPCgdyZWNlaXB0GAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEg8KB2F0dGVtcHQYAyABKA0SMAoMcHVibGlzaGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsZWFzZV9leHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIgCgdtZXNzYWdlGAYgASgLMg8uYmJxLnYxLk1lc3NhZ2USMgoPbGVhc2VfcmVtYWluaW5nGAcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGxhc3RfYXR0ZW1wdBgIIAEoCBIxCg5sZWFzZV9kdXJhdGlvbhgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIRCglhY2tfZmlyc3QYCiABKAgSEwoLc3RhcnRfZmlyc3QYCyABKAgSLAoQcHJldmlvdXNfYXR0ZW1wdBgMIAEoDjISLmJicS52MS5BdHRlbXB0RW5kIk8KDlJlY2VpcHRGYWlsdXJlEg8KB3JlY2VpcHQYASABKAkSLAoGcmVhc29uGAIgASgOMhwuYmJxLnYxLlJlY2VpcHRGYWlsdXJlUmVhc29uKlAKCElmRXhpc3RzEhkKFUlGX0VYSVNUU19VTlNQRUNJRklFRBAAEhIKDklGX0VYSVNUU19LRUVQEAESFQoRSUZfRVhJU1RTX1JFUExBQ0UQAiqOAgoISm9iU3RhdGUSGQoVSk9CX1NUQVRFX1VOU1BFQ0lGSUVEEAASFwoTSk9CX1NUQVRFX1NDSEVEVUxFRBABEhMKD0pPQl9TVEFURV9SRUFEWRACEhUKEUpPQl9TVEFURV9SVU5OSU5HEAMSFgoSSk9CX1NUQVRFX1JFVFJZSU5HEAQSFwoTSk9CX1NUQVRFX1NVQ0NFRURFRBAFEhIKDkpPQl9TVEFURV9ERUFEEAYSFwoTSk9CX1NUQVRFX0NBTkNFTExFRBAHEhUKEUpPQl9TVEFURV9FWFBJUkVEEAgSFQoRSk9CX1NUQVRFX0RST1BQRUQQCRIWChJKT0JfU1RBVEVfUkVQTEFDRUQQCiqLAQoKRHJvcFJlYXNvbhIbChdEUk9QX1JFQVNPTl9VTlNQRUNJRklFRBAAEhYKEkRST1BfUkVBU09OX1BVUkdFRBABEhcKE0RST1BfUkVBU09OX0RFTEVURUQQAhIVChFEUk9QX1JFQVNPTl9NT1ZFRBADEhgKFERST1BfUkVBU09OX09WRVJGTE9XEAQqVwoKQXR0ZW1wdEVuZBIbChdBVFRFTVBUX0VORF9VTlNQRUNJRklFRBAAEhYKEkFUVEVNUFRfRU5EX05BQ0tFRBABEhQKEEFUVEVNUFRfRU5EX0xPU1QQAiqeAgoUUmVjZWlwdEZhaWx1cmVSZWFzb24SJgoiUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9VTlNQRUNJRklFRBAAEiUKIVJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fU1VQRVJTRURFRBABEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fRVhQSVJFRBACEh8KG1JFQ0VJUFRfRkFJTFVSRV9SRUFTT05fR09ORRADEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fSU5WQUxJRBAEEigKJFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fREVBRF9MRVRURVJFRBAFEiQKIFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fVElNRURfT1VUEAZCYAoGYmJxLnYxQgxNZXNzYWdlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxogIDQkJRqgIGQmJxLlYxygIGQmJxXFYx6gIHQmJxOjpWMWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * A message, as published by a producer and received by a consumer.
@@ -117,8 +117,8 @@ export type Message = Message$1<"bbq.v1.Message"> & {
 
   /**
    * The type of the job, such as `send_invoice`, for a queue that carries several types. At most 128 bytes, without
-   * control characters. Optional. The kind has no effect on delivery, and is shown in lists, failures, leases and
-   * outcomes.
+   * control characters. Optional. The kind is shown in lists, failures, leases and outcomes, and UpdateHold can pause
+   * or throttle one kind.
    *
    * @generated from field: string kind = 12;
    */
@@ -195,7 +195,8 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
   attempts: number;
 
   /**
-   * The reason why the latest failed attempt failed, or why the message is dead. Empty if no attempt has failed.
+   * The reason why the latest failed attempt failed, why the message is dead, or why the message waits for another
+   * consumer. Empty if there is no such reason.
    *
    * @generated from field: string last_error = 9;
    */
@@ -250,6 +251,20 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
    * @generated from field: string kind = 16;
    */
   kind: string;
+
+  /**
+   * The errors before `last_error`. Empty once the message has finished, unless the message is a dead letter.
+   *
+   * @generated from field: repeated bbq.v1.EarlierError earlier_errors = 17;
+   */
+  earlierErrors: EarlierError[];
+
+  /**
+   * Set while a pause of the message's kind or fairness key keeps the message from being delivered.
+   *
+   * @generated from field: bbq.v1.Pause pause = 18;
+   */
+  pause?: Pause | undefined;
 };
 
 /**
@@ -258,6 +273,77 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
  */
 export const MessageStatusSchema: GenMessage<MessageStatus> = /*@__PURE__*/
   messageDesc(file_bbq_v1_message, 1);
+
+/**
+ * A failed attempt before a message's last failure. A message keeps its first error and the latest three, oldest
+ * first. Of equal errors in a row, only the first is kept. Needs cluster version 24.
+ *
+ * @generated from message bbq.v1.EarlierError
+ */
+export type EarlierError = Message$1<"bbq.v1.EarlierError"> & {
+  /**
+   * The first line of the error, cut to 200 bytes.
+   *
+   * @generated from field: string error = 1;
+   */
+  error: string;
+
+  /**
+   * When the attempt failed.
+   *
+   * @generated from field: google.protobuf.Timestamp failed_at = 2;
+   */
+  failedAt?: Timestamp | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.EarlierError.
+ * Use `create(EarlierErrorSchema)` to create a new message.
+ */
+export const EarlierErrorSchema: GenMessage<EarlierError> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_message, 2);
+
+/**
+ * The pause of one kind or one fairness key; see UpdateHold.
+ *
+ * @generated from message bbq.v1.Pause
+ */
+export type Pause = Message$1<"bbq.v1.Pause"> & {
+  /**
+   * The paused kind. Empty if a key is paused.
+   *
+   * @generated from field: string kind = 1;
+   */
+  kind: string;
+
+  /**
+   * The paused key. Empty if a kind is paused.
+   *
+   * @generated from field: string fairness_key = 2;
+   */
+  fairnessKey: string;
+
+  /**
+   * When the pause began.
+   *
+   * @generated from field: google.protobuf.Timestamp paused_at = 3;
+   */
+  pausedAt?: Timestamp | undefined;
+
+  /**
+   * When the pause ends. Unset if the pause lasts until a resume.
+   *
+   * @generated from field: google.protobuf.Timestamp paused_until = 4;
+   */
+  pausedUntil?: Timestamp | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.Pause.
+ * Use `create(PauseSchema)` to create a new message.
+ */
+export const PauseSchema: GenMessage<Pause> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_message, 3);
 
 /**
  * A message that is leased to one consumer until the message is settled (acked or nacked) or the lease ends.
@@ -362,7 +448,7 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
  * Use `create(DeliverySchema)` to create a new message.
  */
 export const DeliverySchema: GenMessage<Delivery> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_message, 2);
+  messageDesc(file_bbq_v1_message, 4);
 
 /**
  * A receipt that had no effect.
@@ -390,7 +476,7 @@ export type ReceiptFailure = Message$1<"bbq.v1.ReceiptFailure"> & {
  * Use `create(ReceiptFailureSchema)` to create a new message.
  */
 export const ReceiptFailureSchema: GenMessage<ReceiptFailure> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_message, 3);
+  messageDesc(file_bbq_v1_message, 5);
 
 /**
  * The policy for a publish whose `Message.id` belongs to an unfinished message.

@@ -291,7 +291,7 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   /**
    * The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer receives
    * the next message of the queue or key only after settling the previous message. If the queue has a
-   * `processing_timeout`, `rate_limit` or `max_in_flight`, the consumer holds at most `concurrency` messages, so that
+   * `processing_timeout`, `max_in_flight` or any rate, the consumer holds at most `concurrency` messages, so that
    * each message starts on delivery.
    *
    * 0 means that the consumer is responsible for processing ordered messages sequentially.
@@ -772,7 +772,9 @@ export type NackRequest = Message<"bbq.v1.NackRequest"> & {
 
   /**
    * The reason why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. The reason is
-   * shown as the message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
+   * shown as the message's last failure, and stored with a dead letter. With SNOOZE, a reason says that this consumer
+   * cannot run the message and another may, as with an unknown kind; ListFailures and ExplainDelivery then show the
+   * message until its next delivery. Ignored with UNSTARTED.
    *
    * @generated from field: string reason = 5;
    */
@@ -1029,7 +1031,7 @@ export type GetMessageResponse = Message<"bbq.v1.GetMessageResponse"> & {
 
   /**
    * The message, if `include_message` is true and the message still exists in its queue or as a dead letter. The
-   * attributes that the server has added are left out unless the caller may manage the queue.
+   * attributes that the server has added are left out unless the caller has READ on the queue.
    *
    * @generated from field: bbq.v1.Message message = 3;
    */
@@ -1350,7 +1352,7 @@ export const QueueService: GenService<{
    * Returns the state or outcome of the newest message with an ID, and can wait for the message to finish or change.
    * Fails with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or the outcome is older than the queue's
    * `outcome_retention`. The token name that published the message needs PUBLISH, and any other token name needs
-   * MANAGE. If the newest message is gone while an older message with the ID still runs, the state is RUNNING until
+   * READ. If the newest message is gone while an older message with the ID still runs, the state is RUNNING until
    * the older message ends.
    *
    * @generated from rpc bbq.v1.QueueService.GetMessage
@@ -1361,8 +1363,8 @@ export const QueueService: GenService<{
     output: typeof GetMessageResponseSchema;
   },
   /**
-   * Removes a waiting message by ID, or asks the consumer of a running message to stop. Errors and permissions are
-   * the same as for GetMessage.
+   * Removes a waiting message by ID, or asks the consumer of a running message to stop. Errors are the same as for
+   * GetMessage. The token name that published the message needs PUBLISH, and any other token name needs MANAGE.
    *
    * @generated from rpc bbq.v1.QueueService.CancelMessage
    */

@@ -4,21 +4,25 @@
 //! the message that others wait for, and recent events. The message to explain is resident, because the call
 //! has waited for a page fault.
 
+mod holds;
+mod limits;
+mod route;
+
 use bbq_api::proto::BlockedReason as Reason;
-use bbq_engine::{COMPARISONS_MAX, FailureKind, Queue, Removals, RouteBudget, RouteError};
+use bbq_engine::{FailureKind, Queue, Removals};
 use bbq_types::{
     DeliveryState, DeliveryStatus, Failure, FairnessKey, LEASE_DEFAULT, Lane, LaneKind, Lease, LeaseOwner,
-    LeaseOwnerId, LimitExceeded, Millis, OrderingKey, PackedAttributes, Priority, QueueName, QueueOrigin,
-    RoutingKey, Sequence, Timestamp, TopicName,
+    LeaseOwnerId, LimitExceeded, Millis, OrderingKey, Priority, QueueName, Sequence, Timestamp,
 };
 
+pub use self::route::RouteExplanation;
+pub(crate) use self::route::explain_route;
 use super::explanation::{Explanation, describe_consumer, first_line, pluralize, quote, truncate_to_seconds};
 use crate::dispatch::blocked::Blocked;
 use crate::error::BrokerError;
 use crate::maintenance::stalled::StallReason;
 use crate::state::State;
 use crate::stats::recent::{QueueEvent, RecentPast};
-use crate::types::NamedBinding;
 
 /// The most tracked messages that are searched for an example.
 const TRACKED_SCAN_MAX: usize = 4096;
@@ -38,6 +42,14 @@ pub struct ExplainTarget {
     pub fairness_key: Option<FairnessKey>,
     /// When its time to live ends, if it has one.
     pub expires_at: Option<Timestamp>,
+    /// The name of the hold on its kind, if there is one.
+    pub kind_group: Option<FairnessKey>,
+}
+
+impl ExplainTarget {
+    fn groups(self) -> impl Iterator<Item = FairnessKey> {
+        self.kind_group.into_iter().chain(self.fairness_key)
+    }
 }
 
 /// Explains one queue, right after it has been dispatched.
@@ -58,6 +70,9 @@ impl Explainer<'_> {
             Some(target) => self.message(target),
             None => self.with_fullness(self.whole_queue()),
         };
+        if message.is_none() {
+            self.add_holds(&mut explained);
+        }
         // The failures of other messages concern this one only if they take up the queue's workers.
         let concerns_workers = matches!(
             explained.reason,
@@ -110,7 +125,10 @@ impl Explainer<'_> {
         }
         // Every message is leased, delayed or blocked by its key.
         if depth.ready == 0 {
-            return self.none_ready();
+            return self.any_unhandled().unwrap_or_else(|| self.none_ready());
+        }
+        if depth.ready == queue.paused_count(self.now) {
+            return self.held(None);
         }
         // A FIFO queue waits for its first message, whatever its consumers do.
         let waits_for_first =
@@ -133,7 +151,9 @@ impl Explainer<'_> {
         }
         let explained = self.ready(None);
         // Failures may have led to these, but "keep failing" would give the wrong remedy.
-        if matches!(self.blocked, Blocked::WorkersThrottled(..)) || explained.reason == Reason::LookAhead {
+        if matches!(self.blocked, Blocked::WorkersThrottled(..))
+            || matches!(explained.reason, Reason::LookAhead | Reason::Held)
+        {
             return explained;
         }
         self.failing().unwrap_or(explained)
@@ -196,14 +216,33 @@ impl Explainer<'_> {
     /// Explains a message whose priority and key do not matter, or are known to the engine.
     fn sequence(&self, sequence: Sequence) -> Explanation {
         let priority = self.queue.delivery_state(sequence).map_or_default(|it| it.sub_queue.priority());
-        self.message(ExplainTarget { sequence, priority, key: None, fairness_key: None, expires_at: None })
+        self.message(ExplainTarget {
+            sequence,
+            priority,
+            key: None,
+            fairness_key: None,
+            expires_at: None,
+            kind_group: None,
+        })
     }
 
     /// Explains a message and adds its last failure.
     fn message(&self, target: ExplainTarget) -> Explanation {
         let sequence = target.sequence;
         let Some(state) = self.queue.delivery_state(sequence) else { return self.waiting(target) };
-        let mut explained = self.tracked(target, state);
+        let mut explained = match state.unhandled() {
+            Some(note) if !state.is_dead() => self.unhandled(sequence, note),
+            Some(_) | None => self.tracked(target, state),
+        };
+        // The pause also outlasts a backoff or a snooze.
+        if explained.reason != Reason::Held
+            && state.lease().is_none()
+            && !state.is_dead()
+            && let Some(paused) = self.pause_of_message(target)
+        {
+            explained.add_text(&paused.text);
+            explained.add_advice(&paused.advice);
+        }
         let Some(failure) = state.last_failure() else { return explained };
         let delete = format!("`bbq message delete {} {sequence}`", self.name());
         if state.is_suspect()
@@ -227,6 +266,15 @@ impl Explainer<'_> {
             // The message has had its turn, so the load is not the problem.
             explained.advice = self.failure_advice();
             explained.add_advice(&format!("If the message itself is bad, remove it: {delete}."));
+        }
+        if let Some(first) =
+            state.earlier_errors().first().filter(|it| !failure.error.starts_with(&*it.error))
+        {
+            explained.add_text(&format!(
+                "Its first error, {} ago, was {}.",
+                self.age(first.at),
+                quote(&first.error)
+            ));
         }
         explained.add_text(&self.describe_failure(sequence, failure));
         explained.trace = failure.error[first_line(&failure.error).len()..].to_owned();
@@ -349,6 +397,9 @@ impl Explainer<'_> {
         if queue.settings().paused {
             return self.paused();
         }
+        if let Some(paused) = self.pause_of_message(target) {
+            return paused;
+        }
         // The queue's `delay` applies only before the first delivery.
         if state.is_none()
             && let Some(until) = queue.held_back_until(sequence)
@@ -375,6 +426,9 @@ impl Explainer<'_> {
             && target.fairness_key.is_some_and(|key| queue.key_credit(key) == 0)
         {
             return explained;
+        }
+        if let Some(throttled) = self.rate_of_message(target) {
+            return throttled;
         }
         // The dispatcher tries suspects first, so one that is left beside free credit waits for another.
         if state.is_some_and(DeliveryState::is_suspect) && self.blocked <= Blocked::LookAhead {
@@ -404,7 +458,9 @@ impl Explainer<'_> {
             Blocked::NoConsumer if state.accounts().capacity(id).leases == 0 => Blocked::LeaseMemory,
             Blocked::NoConsumer if queue.is_at_in_flight_limit() => Blocked::InFlightLimit,
             Blocked::NoConsumer if self.needs_look_ahead() => Blocked::LookAhead,
-            Blocked::NoConsumer if target.is_none() && queue.are_all_keys_at_limit() => Blocked::KeyLimit,
+            Blocked::NoConsumer if target.is_none() && queue.are_all_keys_at_limit() => {
+                if queue.next_lane_wake().is_some() { Blocked::Held } else { Blocked::KeyLimit }
+            }
             Blocked::NoConsumer => queue.throttle(self.now).map_or(Blocked::NoConsumer, Blocked::Throttled),
             blocked => blocked,
         };
@@ -419,6 +475,8 @@ impl Explainer<'_> {
                 .or_else(|| self.rate_limit())
                 .unwrap_or_else(|| self.unblocked(target)),
             Blocked::KeyLimit => self.key_limit(target).unwrap_or_else(|| self.unblocked(target)),
+            Blocked::Held => self.held(target),
+            Blocked::RateMemory => self.rate_memory(target),
             Blocked::InFlightLimit => self.in_flight_limit(target).unwrap_or_else(|| self.unblocked(target)),
             Blocked::LeaseMemory => self.lease_memory(target),
             Blocked::LookAhead => self.look_ahead(target),
@@ -574,133 +632,6 @@ impl Explainer<'_> {
         Some(Explanation::new(Reason::Priority, text, advice))
     }
 
-    fn rate_limit(&self) -> Option<Explanation> {
-        let name = self.name();
-        let limit = self.queue.settings().rate_limit?;
-        let ready = self.queue.depth().ready;
-        let drain_time = Millis(ready.saturating_mul(limit.period.0) / u64::from(limit.messages.max(1)));
-        let text = format!(
-            "Queue {name} has a rate limit of {limit}, so delivering its {} takes about {}.",
-            pluralize(ready, "ready message"),
-            truncate_to_seconds(drain_time)
-        );
-        let advice =
-            format!("Wait, or raise it: `bbq queue update {name} --rate RATE`. More workers will not help.");
-        Some(Explanation::new(Reason::RateLimit, text, advice))
-    }
-
-    fn key_limit(&self, target: Option<ExplainTarget>) -> Option<Explanation> {
-        let limit = pluralize(self.queue.settings().max_in_flight_per_key?.get().into(), "message");
-        let text = format!(
-            "{} waits because its fairness key has {limit} in flight, the queue's max_in_flight_per_key.",
-            subject(target)
-        );
-        let advice = format!(
-            "`bbq leases {}` shows who holds them, and until when. If those jobs are healthy, raise \
-             max_in_flight_per_key; more workers will not help.",
-            self.name()
-        );
-        Some(Explanation::new(Reason::KeyLimit, text, advice))
-    }
-
-    fn in_flight_limit(&self, target: Option<ExplainTarget>) -> Option<Explanation> {
-        let name = self.name();
-        let limit = self.queue.settings().max_in_flight?;
-        let text = format!(
-            "{} waits because queue {name} has {} in flight across all workers, and the queue's \
-             max_in_flight is {limit}.",
-            subject(target),
-            pluralize(self.queue.depth().leased, "message"),
-        );
-        let advice = format!(
-            "`bbq leases {name}` shows who holds them, and until when. If those jobs are healthy, raise the \
-             limit: `bbq queue update {name} --max-in-flight COUNT`. More workers will not help."
-        );
-        let mut explained = Explanation::new(Reason::QueueInFlightLimit, text, advice);
-        if let Some((sequence, lease)) = oldest_lease(self.queue) {
-            explained.add_text(&format!("Message {sequence} is {}.", self.describe_lease(lease)));
-        }
-        Some(explained)
-    }
-
-    fn lease_memory(&self, target: Option<ExplainTarget>) -> Explanation {
-        let text = format!(
-            "{} waits because {} has used up its share of the server's memory for leased messages.",
-            subject(target),
-            describe_namespace(self.name())
-        );
-        let advice = "Have the consumers of that namespace hold fewer messages at once (`bbq workers` lists \
-                      them), or raise the server's `memory`. More workers will not help.";
-        Explanation::new(Reason::Limit, text, advice)
-    }
-
-    fn look_ahead(&self, target: Option<ExplainTarget>) -> Explanation {
-        let name = self.name();
-        let depth = self.queue.depth();
-        let text = format!(
-            "{} waits, whatever its key, because BY_KEY queue {name} looks no further ahead. It has {} \
-             blocked behind their keys and {} retrying, and {} has used up its share of the server's memory \
-             for those. With a `memory` of 256 MiB, one queue can have up to 194,000 blocked messages or \
-             37,000 failing keys.",
-            subject(target),
-            pluralize(depth.blocked, "message"),
-            depth.retrying,
-            describe_namespace(name),
-        );
-        let advice = format!(
-            "Get those keys moving: `bbq failures {name}` groups their errors, and `bbq leases {name}` \
-             shows the slow ones. Or delete their messages, or raise `memory`. More workers will not help."
-        );
-        Explanation::new(Reason::LookAhead, text, advice)
-    }
-
-    /// Whether a BY_KEY queue has only untracked messages to deliver, and no room to look at them.
-    fn needs_look_ahead(&self) -> bool {
-        let queue = self.queue;
-        let common = Lane { priority: Priority::default(), kind: LaneKind::Common };
-        queue.is_by_key()
-            && self.state.accounts().capacity(queue.record().id).look_ahead == 0
-            && !queue.has_tracked_ready(common.priority)
-            && queue.next_in(common).next().is_none()
-    }
-
-    fn open_circuit(&self) -> Option<Explanation> {
-        let queue = self.queue;
-        let opened_at = queue.record().circuit.open?.opened_at;
-        let times_out_at = opened_at.after(queue.settings().circuit_breaker?.max_open);
-        if self.now >= times_out_at {
-            return None;
-        }
-        let name = self.name();
-        let text = format!(
-            "The circuit of queue {name} opened {} ago, because its messages kept failing. Failures use no \
-             attempts, for another {} at most.",
-            self.age(opened_at),
-            self.remaining(times_out_at),
-        );
-        let advice = format!(
-            "Fix what the handler depends on; the first ack closes the circuit. If that is healthy, the \
-             probes are bad or snoozing messages: `bbq failures {name}` groups the errors."
-        );
-        let mut explained = Explanation::new(Reason::CircuitOpen, text, advice);
-        let probe = queue.leased_probe().and_then(|it| Some((it, queue.delivery_state(it)?.lease()?)));
-        if let Some((sequence, lease)) = probe {
-            let lease = self.describe_lease(lease);
-            explained.add_text(&format!("It is half-open: message {sequence} is the probe, {lease}."));
-        } else if self.blocked == Blocked::NoConsumer {
-            explained.add_advice("No worker is connected now; start one, or no probe is sent.");
-        }
-        let next = match queue.throttle(self.now) {
-            Some(throttle) => format!("in {}", self.remaining(throttle.until)),
-            None => "as soon as a worker can take one".to_owned(),
-        };
-        explained.add_text(&format!("It delivers the next message as a probe, {next}."));
-        if let Some((sequence, failure)) = latest_failure(queue) {
-            explained.add_text(&self.describe_failure(sequence, failure));
-        }
-        Some(explained)
-    }
-
     /// `None` unless the consumers are mostly occupied with failures, which more of them would not help.
     fn failing(&self) -> Option<Explanation> {
         let queue = self.queue;
@@ -802,13 +733,6 @@ fn subject(target: Option<ExplainTarget>) -> String {
     target.map_or_else(|| "The next message".to_owned(), |target| format!("Message {}", target.sequence))
 }
 
-fn describe_namespace(queue: &QueueName) -> String {
-    match queue.namespace() {
-        "" => "the default namespace".to_owned(),
-        namespace => format!("namespace {namespace}"),
-    }
-}
-
 /// The limit that makes a queue reject publishes now.
 fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
     let bytes = state.statistics().activity(queue.record().id).rejected_bytes.max(1);
@@ -835,53 +759,6 @@ fn next_due(queue: &Queue) -> Option<Sequence> {
         _ => None,
     });
     delays.min().map(|(_, sequence)| sequence)
-}
-
-/// Where a topic would route a message.
-#[derive(Clone, Debug)]
-pub struct RouteExplanation {
-    /// The first queues that it would reach, each with the limit at which it rejects publishes now.
-    pub queues: Vec<(QueueName, QueueOrigin, Option<LimitExceeded>)>,
-    pub queue_count: usize,
-    /// The topic's first bindings.
-    pub bindings: Vec<NamedBinding>,
-    /// See [`TopicSettings::discard_unroutable`](bbq_types::TopicSettings::discard_unroutable).
-    pub discards_unroutable: bool,
-}
-
-pub(crate) fn explain_route(
-    state: &State,
-    topic: &TopicName,
-    key: &RoutingKey,
-    attributes: PackedAttributes,
-) -> Result<RouteExplanation, BrokerError> {
-    let engine = state.engine();
-    let mut budget = RouteBudget { copies: u64::MAX, comparisons: COMPARISONS_MAX };
-    let fanouts = engine.route(topic, key, &[attributes], &mut budget).map_err(|error| match error {
-        RouteError::NoTopic => BrokerError::NoTopic(topic.clone()),
-        RouteError::TooManyComparisons | RouteError::TooManyCopies => {
-            BrokerError::TooManyComparisons(topic.clone())
-        }
-    })?;
-    let queues = fanouts.iter().filter_map(|fanout| engine.queue(fanout.queue));
-    let mut queues: Vec<_> =
-        queues.map(|it| (it.record().name.clone(), it.record().origin, fullness(state, it))).collect();
-    queues.sort_by_key(|(.., full)| full.is_none());
-    queues.truncate(NAMES_MAX);
-    let bindings =
-        engine.topic(topic).into_iter().flat_map(bbq_engine::Topic::bindings).take(NAMES_MAX).filter_map(
-            |it| {
-                let queue = engine.queue(it.queue)?.record().name.clone();
-                Some(NamedBinding { queue, pattern: it.pattern.clone(), attributes: it.attributes.clone() })
-            },
-        );
-    let discards_unroutable = engine.topic(topic).is_some_and(|it| it.record().settings.discard_unroutable);
-    Ok(RouteExplanation {
-        queues,
-        queue_count: fanouts.len(),
-        bindings: bindings.collect(),
-        discards_unroutable,
-    })
 }
 
 /// The message that shows what a queue is waiting for: a dead one or, if none is ready, the oldest retry.
