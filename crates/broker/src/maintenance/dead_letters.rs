@@ -113,7 +113,10 @@ impl DeadLetters {
         }
         match self.finish_read(state, batch, pins)? {
             // States that were fetched could be paged out again, so the read of their bodies follows at once.
-            Some((id, bodies)) if bodies.is_empty() => self.move_and_read(state, batch, pins, id)?,
+            // It ignores the pressure on the store, which the fetch itself may have caused.
+            Some((id, bodies)) if bodies.is_empty() => {
+                self.move_and_read(state, batch, pins, id, Pressure::None)?
+            }
             Some((id, bodies)) => {
                 self.move_from(state, batch, id, &bodies);
                 state.waits_mut().make_runnable(Work::MoveDeadLetters, id);
@@ -128,7 +131,7 @@ impl DeadLetters {
                 break;
             }
             let Some(id) = state.waits_mut().next_runnable(Work::MoveDeadLetters) else { break };
-            self.move_and_read(state, batch, pins, id)?;
+            self.move_and_read(state, batch, pins, id, state.store().pressure())?;
         }
         Ok(())
     }
@@ -166,13 +169,14 @@ impl DeadLetters {
         batch: &mut Batch,
         pins: &mut Pins,
         id: QueueId,
+        pressure: Pressure,
     ) -> Result<(), Stopped> {
         let earlier = self.stalls.remove(&id);
         self.move_from(state, batch, id, &[]);
         if let Some(stall) = earlier.filter(|stall| stall.stands(state, id)) {
             self.stalls.entry(id).or_insert(stall);
         }
-        if self.stalls.contains_key(&id) { Ok(()) } else { self.start_read(state, batch, pins, id) }
+        if self.stalls.contains_key(&id) { Ok(()) } else { self.start_read(state, batch, pins, id, pressure) }
     }
 
     /// Moves a queue's first dead messages whose bodies are in the memtable or in `read`. A move changes the
@@ -225,6 +229,7 @@ impl DeadLetters {
         batch: &mut Batch,
         pins: &mut Pins,
         id: QueueId,
+        pressure: Pressure,
     ) -> Result<(), Stopped> {
         let Some(queue) = state.engine().queue(id) else { return Ok(()) };
         let (sub_queue, sequences) = dead_messages_on_disk(state, queue);
@@ -237,7 +242,7 @@ impl DeadLetters {
             // The end of that read makes the queue runnable.
         } else if !self.read.is_free() {
             state.waits_mut().block(Work::MoveDeadLetters, id, Wake::ReadSlot);
-        } else if !matches!(state.store().pressure(), Pressure::None) {
+        } else if !matches!(pressure, Pressure::None) {
             state.waits_mut().block(Work::MoveDeadLetters, id, Wake::Checkpoint);
         } else if let Some(lane) = lane {
             let mut fetch = Fetch::new(id, Selection::Next(lane, READ_MESSAGES_MAX));
