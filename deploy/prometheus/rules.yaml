@@ -15,6 +15,7 @@ groups:
         expr: >-
           bbq_queue_oldest_message_age_seconds > 600
           unless bbq_queue_is_dead_letter_queue == 1 unless bbq_queue_paused == 1
+          unless (bbq_queue_paused_messages > 0) >= bbq_queue_ready
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -33,11 +34,22 @@ groups:
 
       # A pause silences the two alerts above, so this one finds a pause that was forgotten.
       - alert: BbqQueuePaused
-        expr: bbq_queue_oldest_message_age_seconds > 12 * 3600 and bbq_queue_paused == 1 unless bbq_queue_is_dead_letter_queue == 1
+        expr: >-
+          bbq_queue_oldest_message_age_seconds > 12 * 3600 and (bbq_queue_paused == 1 or bbq_queue_paused_messages > 0)
+          unless bbq_queue_is_dead_letter_queue == 1
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.queue }} is paused, and a message in it has waited for {{ $value | humanizeDuration }}."
-          description: "Run `bbq queue resume {{ $labels.queue }}` if the pause is no longer needed."
+          summary: "{{ $labels.queue }}, or a kind or key in it, is paused, and a message has waited for {{ $value | humanizeDuration }}."
+          description: "If the pause is no longer needed, end it. `bbq explain {{ $labels.queue }}` prints the command."
+
+      # A worker puts such a job back at least every five minutes. A rolling deployment ends before this alert fires.
+      - alert: BbqUnhandledJobs
+        expr: increase(bbq_queue_unhandled_total[6m]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Jobs in {{ $labels.queue }} wait for a worker that can run them."
+          description: "`bbq failures {{ $labels.queue }}` names the unknown kind or field. Deploy a worker that knows it, or pause the kind. After an hour, the jobs start to fail."
 
       # In the next three alerts, the last term covers the queues and topics beyond broker.queues_in_metrics.
       - alert: BbqDeadLetters

@@ -23,6 +23,7 @@ tests:
       - { series: 'bbq_namespace_disk_share_bytes{namespace="mail"}', values: '100x120' }
       - { series: bbq_config_last_reload_successful, values: '0x120' }
       - { series: 'bbq_queue_circuit_open{queue="mails"}', values: '1x120' }
+      - { series: 'bbq_queue_unhandled_total{queue="mails"}', values: '0+1x120' }
       - { series: 'bbq_queue_paused{queue="held"}', values: '1x120' }
       - { series: 'bbq_queue_oldest_message_age_seconds{queue="held"}', values: '40000+60x120' }
       - { series: 'bbq_schedule_blocked{schedule="nightly",queue="gone"}', values: '1x120' }
@@ -71,6 +72,7 @@ tests:
           - { labels: '{alertname="BbqScheduleBlocked"}', value: 1 }
           - { labels: '{alertname="BbqScheduleStuck"}', value: 1 }
           - { labels: '{alertname="BbqQueuePaused"}', value: 1 }
+          - { labels: '{alertname="BbqUnhandledJobs"}', value: 1 }
           - { labels: '{alertname="BbqDiskFullSoon"}', value: 1 }
           - { labels: '{alertname="BbqDiskShareNearlyUsed"}', value: 1 }
           - { labels: '{alertname="BbqConfigNotReloaded"}', value: 1 }
@@ -124,6 +126,26 @@ tests:
         exp_samples:
           - { labels: '{schedule="hung-minutely"}', value: 1 }
           - { labels: '{schedule="hung-daily"}', value: 1 }
+
+  - name: a paused kind is no old message unless others wait too, and a deployment is too short for an alert
+    interval: 1m
+    input_series:
+      - { series: 'bbq_queue_oldest_message_age_seconds{queue="calm"}', values: '600+60x60' }
+      - { series: 'bbq_queue_ready{queue="calm"}', values: '50x60' }
+      - { series: 'bbq_queue_paused_messages{queue="calm"}', values: '50x60' }
+      - { series: 'bbq_queue_oldest_message_age_seconds{queue="behind"}', values: '600+60x60' }
+      - { series: 'bbq_queue_ready{queue="behind"}', values: '90x60' }
+      - { series: 'bbq_queue_paused_messages{queue="behind"}', values: '50x60' }
+      - { series: 'bbq_queue_oldest_message_age_seconds{queue="forgotten"}', values: '50000+60x60' }
+      - { series: 'bbq_queue_ready{queue="forgotten"}', values: '50x60' }
+      - { series: 'bbq_queue_paused_messages{queue="forgotten"}', values: '50x60' }
+      - { series: 'bbq_queue_unhandled_total{queue="deployed"}', values: '0+10x8 80x52' }
+    promql_expr_test:
+      - expr: group by (alertname, queue) (last_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples:
+          - { labels: '{alertname="BbqOldMessage",queue="behind"}', value: 1 }
+          - { labels: '{alertname="BbqQueuePaused",queue="forgotten"}', value: 1 }
 
   - name: the connections of all transports count towards one limit
     interval: 1m

@@ -62,6 +62,15 @@ pub struct RetryAfter {
 #[error("snoozed")]
 pub struct Snooze(#[source] Action);
 
+/// A [`Snooze`] of a job that this worker cannot run and another may. The server shows `problem` until the job's next
+/// delivery.
+#[derive(Debug, thiserror::Error)]
+#[error("{problem}")]
+pub(crate) struct Unhandled {
+    pub(crate) problem: String,
+    pub(crate) source: Snooze,
+}
+
 /// The handler's choice for the message. It is the `source` of the errors above, because some wrappers, such
 /// as `io::Error`, hide the wrapped error and expose only its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

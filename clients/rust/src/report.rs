@@ -7,7 +7,7 @@
 use std::error::Error as StdError;
 use std::path::Path;
 
-use crate::failure::{Action, causes};
+use crate::failure::{Action, Unhandled, causes};
 use crate::message::truncate;
 use crate::receipts::REASON_BYTES_MAX;
 use crate::{HandlerError, Nack, Panic, Permanent, RetryAfter, panic, warnings};
@@ -43,7 +43,15 @@ impl Failure {
         let nack = match action.ok().flatten() {
             Some(Action::DeadLetter) => Nack::dead_letter(report.reason()),
             Some(Action::RetryAfter(delay)) => Nack { reason: report.reason(), ..Nack::after(delay) },
-            Some(Action::Snooze(delay)) => Nack::snooze(delay),
+            Some(Action::Snooze(delay)) => {
+                let problem = || {
+                    Some(causes(error).find_map(<dyn StdError>::downcast_ref::<Unhandled>)?.problem.clone())
+                };
+                Nack {
+                    reason: panic::catch(problem).ok().flatten().unwrap_or_default(),
+                    ..Nack::snooze(delay)
+                }
+            }
             None => Nack { reason: report.reason(), ..Nack::new() },
         };
         Self { nack, report }

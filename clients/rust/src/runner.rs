@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::call::{self, DecodeError};
+use crate::failure::Unhandled;
 use crate::kind::Options;
 use crate::limits::{OutageGuard, QueueLimits};
 use crate::proto::{AttemptEnd, QueueSettings};
@@ -309,7 +310,8 @@ impl WaitingJobs {
         }
         self.log(job, &format!("{problem}; such jobs wait up to an hour for a newer worker"));
         job.handle().put_back();
-        Snooze::new((waited / 10).clamp(SNOOZE_MIN, SNOOZE_MAX)).into()
+        let source = Snooze::new((waited / 10).clamp(SNOOZE_MIN, SNOOZE_MAX));
+        Unhandled { problem: problem.to_owned(), source }.into()
     }
 
     /// Logs an error, at most once a minute for each kind.
