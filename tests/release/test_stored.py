@@ -65,6 +65,21 @@ done
 bbq message promote $n/backlog 1
 bbq receive $n/backlog --name worker --wait 10s --lease-duration 12h
 """
+HOLDS_SINCE = 24
+FILL_HOLDS = """
+bbq queue create $n/held --rate-per-key 1/d
+bbq publish $n/held story --id story
+receipt() { bbq receive $n/held --name worker --wait 10s --json | sed 's/.*"receipt":"\\([^"]*\\)".*/\\1/'; }
+bbq nack $n/held $(receipt) --delay 1ms --reason cause
+bbq nack $n/held $(receipt) --delay 30d --reason effect
+bbq queue pause $n/held --kind mail
+bbq queue throttle $n/held 5/h --fairness-key small
+bbq publish $n/held paused --kind mail
+bbq publish $n/held first second --fairness-key tenant
+bbq receive $n/held --name worker --wait 10s --ack
+bbq schedule create $n/mail:send --cron '0 3 1 1 *' --queue $n/ticks
+bbq token create on-call --grant "read:$n/*"
+"""
 NAMESPACES = ("checkpoint", "journal")
 STORE_FLAGS = (
     "--set memory=128MiB --set store.segment_bytes=16777216 --set store.checkpoint_interval_ms=3600000"
@@ -121,6 +136,14 @@ def assert_complete(shell):
         assert shell.json(f"bbq message show {name}/exports waiting")[0]["state"] != "succeeded"
         if version >= EVERY_TREE_SINCE:
             assert shell.json(f"bbq message show {name}/purged purged")[0]["state"] == "dropped"
+        if version >= HOLDS_SINCE:
+            [story] = shell.json(f"bbq message show {name}/held story")
+            assert (story["earlier_errors"][0]["error"], story["last_error"]) == ("cause", "effect")
+            assert "throttled to 5/h" in shell.run(f"bbq backlog {name}/held")
+            assert 'kind "mail" was paused' in shell.run(f"bbq explain {name}/held 2")
+            assert "fairness key has a rate" in shell.run(f"bbq explain {name}/held 4")
+            assert f"{name}/mail:send" in shell.run("bbq schedule list")
+            assert f"read:{name}/*" in shell.run("bbq token list")
     if version >= EVERY_TREE_SINCE:
         [queue] = shell.json("bbq queue show checkpoint/backlog")
         assert (queue["leased"], queue["scheduled"]) == (1, BACKLOG - 1)
@@ -191,6 +214,8 @@ def fill(shell, name):
         shell.run(f"bbq topic update {name}/events --discard-unroutable")
     if cluster_version(shell) >= 23:
         shell.run(f"bbq token create pods --for 'jwt:system:serviceaccount:{name}:*' --grant consume")
+    if cluster_version(shell) >= HOLDS_SINCE:
+        shell.run(f"n={name}\n{FILL_HOLDS}")
     if cluster_version(shell) >= EVERY_TREE_SINCE:
         shell.run(f"n={name}\n{FILL_PURGED}")
         # Paging can start a checkpoint, which would take the other namespace out of the journal.

@@ -62,12 +62,11 @@ fn parse_change(request: &proto::UpdateHoldRequest) -> Result<HoldChange, Invali
         (None, None) => None,
         (Some(false), None) => Some(PauseChange::Resume),
         (Some(true), None) => Some(PauseChange::UntilResumed),
-        (Some(true), duration) => Some(PauseChange::For(validate::duration_in(
-            "pause_duration",
-            duration,
-            PAUSE_MIN,
-            PAUSE_MIN..=PAUSE_MAX,
-        )?)),
+        (Some(true), duration) => {
+            let checked = validate::duration_in("pause_duration", duration, PAUSE_MIN, PAUSE_MIN..=PAUSE_MAX);
+            let problem = "must be 1s to 365days; leave it out to pause until a resume";
+            Some(PauseChange::For(checked.map_err(|_| InvalidField::new("pause_duration", problem))?))
+        }
         (Some(false) | None, Some(_)) => {
             return Err(InvalidField::new("pause_duration", "needs paused to be true"));
         }

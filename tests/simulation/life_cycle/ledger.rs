@@ -246,7 +246,7 @@ impl Ledger {
             let ready = (log.now, log.now + self.queue.settings.delay.0 + DELAY_SLACK_MS);
             let entry = self.queue.append(job, &message.content, sub_queue.priority().number(), log.now);
             // The audit reads the size, which has lost the attributes of a dead letter.
-            (entry.ready, entry.size) = (ready, size);
+            (entry.ready, entry.size, entry.is_redriven) = (ready, size, true);
             log.count("redriven");
         }
         self.was_redriven = true;

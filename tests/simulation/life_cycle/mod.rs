@@ -4,12 +4,13 @@
 //! snooze, fail and hang. A `run` drives them against the real broker, engine and store, which it also
 //! restarts. After every call and timer, the `model` checks the rules of leases and attempts, and that no
 //! ready message waits beside an idle consumer; the `ledger` accounts for every message. `order` has the
-//! rules for the order of deliveries, `flow_control` those of rate limits and circuit breakers, `schedules`
-//! those of cron schedules, and `ids` those of message ids and outcomes.
+//! rules for the order of deliveries, `flow_control` those of rate limits and circuit breakers, `holds`
+//! those of paused and throttled kinds and keys, `schedules` those of cron schedules, and `ids` those of message ids and outcomes.
 //!
 //! A failing seed prints its settings and its last events; with `ROUNDS=1`, all events.
 
 mod flow_control;
+mod holds;
 mod ids;
 mod ledger;
 mod model;
@@ -230,6 +231,21 @@ fn max_in_flight_is_used_in_full_and_never_exceeded() {
     assert!(failed.is_empty(), "{} of {runs} seeds failed: {failed:?}", failed.len());
     if runs >= ROUNDS / 2 {
         assert_eq!(log.tally.missing(&["held by max_in_flight", "late calls at max_in_flight"]), None);
+    }
+}
+
+#[test]
+fn pauses_and_rates_hold_back_their_own_jobs_and_no_other() {
+    const EVENTS: &[&str] =
+        &["held by a pause", "held by the rate of a kind or key", "restarts with held messages"];
+    let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
+    let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(6, ROUNDS)).div_ceil(2);
+    let plan = |seed| plan_of(seed).with_holds(&mut SmallRng::seed_from_u64(seed));
+    let mut log = Log::default();
+    let failed: Vec<_> = (first..first + runs).filter(|&seed| !log.run(&plan(seed), seed)).collect();
+    assert!(failed.is_empty(), "{} of {runs} seeds failed: {failed:?}", failed.len());
+    if runs >= ROUNDS / 2 {
+        assert_eq!(log.tally.missing(EVENTS), None);
     }
 }
 

@@ -14,6 +14,7 @@ use bbq_types::{
 };
 
 use super::flow_control::{Attempt, Circuit, RateHistory};
+use super::holds::Holds;
 use super::ids::{Ending, Named, Watch};
 use super::ledger::Amount;
 use super::plan::Job;
@@ -163,6 +164,8 @@ pub struct Entry {
     pub is_dead: bool,
     /// Whether its latest lease ended with a nack that named a delay.
     pub has_named_delay: bool,
+    /// An operator has retried it, so it may take turns with the other messages.
+    pub is_redriven: bool,
     /// It has arrived since the last audit.
     pub is_new: bool,
     /// The leases that have ended and used no attempt.
@@ -203,6 +206,7 @@ impl Entry {
             lease: None,
             is_dead: false,
             has_named_delay: false,
+            is_redriven: false,
             is_new: true,
             uncounted: 0,
             kept_place: None,
@@ -233,6 +237,7 @@ impl Entry {
 
     /// Ends its delay or backoff, if it has one.
     pub fn promote(&mut self, now: u64) {
+        self.is_redriven |= self.failed_at.is_some() && now < self.ready.1;
         self.ready = (self.ready.0.min(now), self.ready.1.min(now));
     }
 
@@ -292,6 +297,7 @@ pub struct Model {
     pub lateness: u64,
     /// Whether the queue had pages at the last audit.
     pub has_pages: bool,
+    pub holds: Holds,
     rate: Option<RateHistory>,
     circuit: Option<Circuit>,
     epoch: u32,
@@ -304,7 +310,10 @@ pub struct Model {
 
 impl Model {
     pub fn new(name: QueueName, settings: QueueSettings) -> Self {
+        let mut holds = Holds::default();
+        holds.update_rates(settings.rate_limit_per_key, None);
         Self {
+            holds,
             rate: settings.rate_limit.map(|limit| RateHistory::new(limit, None)),
             circuit: settings.circuit_breaker.map(Circuit::new),
             name,
@@ -379,6 +388,7 @@ impl Model {
     fn credit(&self, holder: &Holder) -> usize {
         let must_start_at_once = self.settings.processing_timeout.0 > 0
             || self.rate.is_some()
+            || self.holds.has_rates()
             || self.settings.max_in_flight.is_some();
         holder.concurrency.filter(|_| must_start_at_once).unwrap_or(holder.credit)
     }
@@ -458,6 +468,7 @@ impl Model {
             .rate
             .iter()
             .map(RateHistory::allowed_at)
+            .chain(self.holds.deadlines())
             .chain(self.probe_due(now))
             .chain(self.circuit.as_ref().and_then(Circuit::times_out_at));
         let has_waiting = self.entries.values().any(Entry::is_waiting);
@@ -504,6 +515,9 @@ impl Model {
         self.entries.values_mut().for_each(|entry| entry.progress = None);
         if self.is_at_rate_limit(log.now) {
             log.count("restarts at the rate limit");
+        }
+        if self.ready(log.now).any(|(_, entry)| self.is_held(entry, log.now)) {
+            log.count("restarts with held messages");
         }
         if self.open_circuit(log.now).is_some() {
             log.count("restarts with an open circuit");
@@ -918,6 +932,7 @@ impl Model {
         let now = log.now;
         assert!(!self.is_at_max_in_flight(), "{which} exceeds the max_in_flight of its queue");
         assert!(!self.key_limit()(entry), "{which} exceeds the limit of key {:?}", entry.fairness_key);
+        self.holds.deliver(entry, which, log);
         if let Some(rate) = &mut self.rate {
             rate.deliver(which, log);
         }
@@ -936,10 +951,14 @@ impl Model {
             && delivered.lease.is_some_and(|lease| self.may_be_throttled(&lease.holder, now))
     }
 
-    /// The ready messages whose fairness key is not at its limit.
+    fn is_held(&self, entry: &Entry, now: u64) -> bool {
+        self.holds.is_paused(entry, now) || self.holds.is_throttled(entry, now)
+    }
+
+    /// The ready messages whose fairness key is not at its limit, and that no hold keeps back.
     pub fn deliverable(&self, now: u64) -> impl Iterator<Item = (u64, &Entry)> {
         let is_at_limit = self.key_limit();
-        self.ready(now).filter(move |(_, entry)| !is_at_limit(entry))
+        self.ready(now).filter(move |(_, entry)| !is_at_limit(entry) && !self.is_held(entry, now))
     }
 
     /// The messages that are certainly ready, and wait for no other message.
@@ -988,6 +1007,12 @@ impl Model {
         let is_at_limit = self.key_limit();
         if self.ready(now).any(|(_, entry)| is_at_limit(entry)) {
             log.count("held by a key's limit");
+        }
+        if self.ready(now).any(|(_, entry)| self.holds.is_paused(entry, now)) {
+            log.count("held by a pause");
+        }
+        if self.ready(now).any(|(_, entry)| self.holds.is_throttled(entry, now)) {
+            log.count("held by the rate of a kind or key");
         }
         for (sequence, entry) in self.deliverable(now) {
             let may_take =

@@ -6,6 +6,7 @@
 //!   holds only roughly.
 //! - A message that replaces a ready one takes over its place, and the count of those that have overtaken it. So a
 //!   job that is replaced for ever still runs.
+//! - The messages that an operator has retried, and those of a kind with a hold, take turns with the others.
 //! - A heavy fairness key does not delay the other messages of its priority.
 //!
 //! Messages that became ready in the same millisecond may go in any order, and so may those that one call or timer
@@ -56,8 +57,13 @@ impl Order {
             for &(other, passed) in waiting.iter().filter(|(_, it)| !queue.may_have_left(entry, it, now)) {
                 let what = || format!("{} {sequence} was delivered before {other}", queue.name);
                 assert!(passed.priority <= entry.priority, "{}, which has a higher priority", what());
-                let is_keyless = entry.fairness_key.is_none() && passed.fairness_key.is_none();
-                if !is_keyless || passed.priority != entry.priority {
+                let is_in_common_order = |it: &Entry| {
+                    it.fairness_key.is_none() && !it.is_redriven && !queue.holds.may_have_set_aside(it)
+                };
+                if !is_in_common_order(entry)
+                    || !is_in_common_order(passed)
+                    || passed.priority != entry.priority
+                {
                     continue;
                 }
                 log.count("orders compared");

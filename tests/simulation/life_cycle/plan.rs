@@ -58,15 +58,22 @@ impl Kind {
 pub struct Job {
     pub id: u64,
     pub kind: Kind,
+    /// Its `Message.kind`.
+    pub label: &'static str,
 }
 
 impl Job {
+    pub fn new(id: u64, kind: Kind) -> Self {
+        Self { id, kind, label: "" }
+    }
+
     /// A message whose body starts with the job's id.
     pub fn content(self, envelope: &Envelope, padding: usize) -> Content {
         let mut body = self.id.to_be_bytes().to_vec();
         body.resize(body.len() + padding, 0);
         let mut message = bbq_client::proto::Message::from(bbq_client::Message::new(body));
         message.id = envelope.id.map_or_default(|id| text_of(id.hash));
+        self.label.clone_into(&mut message.kind);
         Content::new(envelope, &prost::Message::encode_to_vec(&message))
     }
 
@@ -124,6 +131,8 @@ pub struct Plan {
     pub ids: u128,
     /// The time between two replacements of the *hot job*, which has [`first_id`] in the first queue.
     pub replace_gap: Option<u64>,
+    /// Whether the jobs have labels, and the operator pauses and throttles kinds and keys.
+    pub has_holds: bool,
 }
 
 /// The model's calls take no time, so no ack may wait for another call's fsync.
@@ -168,6 +177,7 @@ impl Plan {
             mix: kinds.map(|kind| (kind, pick(rng, &[0, 4, 12]))).into(),
             ids: 0,
             replace_gap: None,
+            has_holds: false,
         };
         let plan = Self { broker: paging::draw(rng, plan.broker), ..plan };
         if rng.random_ratio(1, 3) { plan.with_tiny_limits(rng) } else { plan }
@@ -191,6 +201,17 @@ impl Plan {
             }
         }
         self
+    }
+
+    /// Makes the first queue unordered, and may give each unordered queue a rate for each key.
+    pub fn with_holds(mut self, rng: &mut SmallRng) -> Self {
+        self.queues[0].settings.ordering = Ordering::Unordered;
+        for QueuePlan { settings, .. } in &mut self.queues {
+            if settings.ordering == Ordering::Unordered && rng.random() {
+                settings.rate_limit_per_key = Some(draw_rate(rng));
+            }
+        }
+        Self { has_holds: true, fault_gap: Some(1500), ..self }
     }
 
     /// Lowers some of the server's limits so far that a few messages reach them.
@@ -252,6 +273,7 @@ impl Plan {
             mix: vec![(Kind::Killer, percent)],
             ids: 0,
             replace_gap: None,
+            has_holds: false,
         }
     }
 
@@ -329,6 +351,14 @@ pub fn first_id(claim: IdClaim) -> MessageId {
 /// A time for which ids are kept. Most end during a run.
 pub fn draw_retention(rng: &mut SmallRng) -> Millis {
     Millis(pick(rng, &[1000, 4000, 15_000, QueueSettings::default().outcome_retention.0]))
+}
+
+pub fn draw_rate(rng: &mut SmallRng) -> RateLimit {
+    RateLimit {
+        messages: pick(rng, &[2, 3, 7, 30]),
+        period: Millis(pick(rng, &[1000, 3000])),
+        burst: pick(rng, &[1, 1, 2, 5]),
+    }
 }
 
 /// One of three keys, or none.
@@ -434,11 +464,7 @@ pub fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, setti
             settings.discard_dead_letters = settings.dead_letter_queue.is_none() && rng.random_ratio(1, 4);
         }
         SettingsField::RateLimit => {
-            settings.rate_limit = rng.random_ratio(1, 3).then(|| RateLimit {
-                messages: pick(rng, &[2, 3, 7, 30]),
-                period: Millis(pick(rng, &[1000, 3000])),
-                burst: pick(rng, &[1, 1, 2, 5]),
-            });
+            settings.rate_limit = rng.random_ratio(1, 3).then(|| draw_rate(rng));
         }
         SettingsField::MaxInFlightPerKey if retries && settings.ordering == Ordering::Unordered => {
             settings.max_in_flight_per_key = NonZeroU32::new(pick(rng, &[0, 0, 1, 1, 2]));

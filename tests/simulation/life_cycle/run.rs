@@ -28,6 +28,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use tempfile::NamedTempFile;
 use tokio::time::Instant;
 
+use super::holds::LABELS;
 use super::ledger::{Amount, Ledger};
 use super::model::{Answer, Entry, Holder, Memory, Share};
 use super::order::Order;
@@ -188,8 +189,8 @@ fn kind_in_calm(kind: Kind, settings: &QueueSettings) -> Kind {
 
 /// The time by which a rate limit and a circuit breaker may hold up each job in the calm.
 fn throttle_ms(settings: &QueueSettings) -> u64 {
-    let by_rate =
-        settings.rate_limit.map_or(0, |it| DELIVERIES_PER_JOB * it.period.0 / u64::from(it.messages));
+    let rates = settings.rate_limit.iter().chain(&settings.rate_limit_per_key);
+    let by_rate: u64 = rates.map(|it| DELIVERIES_PER_JOB * it.period.0 / u64::from(it.messages)).sum();
     by_rate + settings.circuit_breaker.map_or(0, |breaker| breaker.max_open.0)
 }
 
@@ -258,7 +259,7 @@ impl Run<'_> {
             let drawn = pick(&mut self.rng, &[Kind::Healthy, Kind::Flaky]);
             // Only a run that fails is still unfinished at the next time.
             let kind = if plan.envelope.id.is_some() { Kind::Flaky } else { drawn };
-            let job = Job { id: self.new_id(), kind };
+            let job = Job::new(self.new_id(), kind);
             self.schedules.push(Schedule::create(handle, plan.clone(), job, self.log.now).await);
         }
     }
@@ -505,6 +506,11 @@ impl Run<'_> {
             schedule.toggle(handle, self.log).await;
         }
         for queue in 0..self.ledgers.len() {
+            if self.plan.has_holds {
+                // The model sees these calls as one, so nothing may be delivered between them.
+                self.set_paused(handle, queue, true).await;
+                self.ledgers[queue].queue.release_holds(handle, self.log).await;
+            }
             self.set_paused(handle, queue, false).await;
         }
     }
@@ -716,6 +722,10 @@ impl Run<'_> {
     }
 
     async fn inject_fault(&mut self, handle: &Handle) {
+        if self.plan.has_holds && self.rng.random() {
+            let model = &mut self.ledgers[pick(&mut self.rng, &[0, 0, 1])].queue;
+            return model.change_hold(handle, &mut self.rng, self.log).await;
+        }
         // Queues have pages only now and then, so the operator looks out for that.
         match self
             .ledgers
@@ -912,7 +922,10 @@ impl Run<'_> {
     /// A new job for one queue or for the topic, with the options that its queues support. Without
     /// `id`, it may get a random one.
     fn draw_job(&mut self, queue: Option<usize>, id: Option<IdHash>) -> (Job, Content) {
-        let job = Job { id: self.new_id(), kind: self.plan.draw_kind(&mut self.rng) };
+        let mut job = Job::new(self.new_id(), self.plan.draw_kind(&mut self.rng));
+        if self.plan.has_holds {
+            job.label = pick(&mut self.rng, &LABELS);
+        }
         self.log.count(if job.kind == Kind::Healthy { "healthy jobs" } else { "other jobs" });
         if self.plan.fault_gap.is_none() {
             return (job, job.content(&Envelope::default(), 0));
@@ -994,7 +1007,7 @@ impl Run<'_> {
     /// Publishes [`Plan::flood`] to the first queue.
     async fn flood(&mut self, handle: &Handle) {
         let Some(envelope) = self.plan.flood else { return };
-        let jobs = (0..FLOOD_JOBS).map(|_| Job { id: self.new_id(), kind: Kind::Healthy });
+        let jobs = (0..FLOOD_JOBS).map(|_| Job::new(self.new_id(), Kind::Healthy));
         let jobs: Vec<_> = jobs.map(|job| (job, job.content(&envelope, 0))).collect();
         assert!(self.submit(handle, Some(0), &jobs, None).await, "the queue accepts the flood");
     }
@@ -1005,7 +1018,7 @@ impl Run<'_> {
         let hot = Envelope { id: Some(first_id(IdClaim::ReplaceOwn)), ..flood.unwrap_or_default() };
         let mut jobs = Vec::new();
         for envelope in flood.into_iter().chain([hot]) {
-            let job = Job { id: self.new_id(), kind: Kind::Healthy };
+            let job = Job::new(self.new_id(), Kind::Healthy);
             jobs.push((job, job.content(&envelope, 0)));
         }
         self.submit(handle, Some(0), &jobs, None).await;

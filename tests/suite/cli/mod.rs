@@ -9,6 +9,7 @@ mod deletions;
 mod exec;
 mod exec_processes;
 mod ids;
+mod incidents;
 mod jobs;
 mod output;
 mod printing;

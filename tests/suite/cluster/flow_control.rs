@@ -31,6 +31,30 @@ async fn a_new_leader_grants_no_new_burst_and_keeps_a_circuit_open() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_keeps_the_pauses_and_rates_of_kinds_and_keys() {
+    let mut cluster = Cluster::start(3).await;
+    let client = cluster.admin();
+    cluster.run(&["queue", "create", "q", "--rate-per-key", "1/h"]).await.ok();
+    cluster.run(&["queue", "pause", "q", "--kind", "paused"]).await.ok();
+    cluster.run(&["queue", "throttle", "q", "1/h", "--kind", "slow"]).await.ok();
+    let held = Message::new("held");
+    for message in [held.clone().kind("paused"), held.clone().kind("slow"), held.fairness_key("k")] {
+        client.publish_all("q", vec![message; 3]).await.unwrap();
+    }
+    for _ in 0..2 {
+        let received = client.receive("q", 1, WAIT, None).await.unwrap();
+        client.ack("q", &[received[0].receipt()]).await.unwrap();
+    }
+
+    cluster.kill(cluster.leader().await).await;
+    eventually("a new leader", async || client.get_queue("q").await.ok()).await;
+    client.publish_all("q", vec![Message::new("free")]).await.unwrap();
+    let received = client.receive("q", 10, WAIT, None).await.unwrap();
+    assert_eq!(received.iter().map(|it| it.body().to_vec()).collect::<Vec<_>>(), [b"free"]);
+    assert!(client.receive("q", 10, Duration::from_millis(300), None).await.unwrap().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_time_of_every_schedule_fires_once_while_leaders_are_killed() {
     const SCHEDULES: usize = 20;
     let mut cluster = Cluster::start(3).await;

@@ -31,6 +31,21 @@ async fn the_documented_commands_work() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_for_an_incident_end_with_the_corrected_job() {
+    const INCIDENT: &str = "
+        bbq queue create jobs
+        bbq publish jobs nobody --id mail-17 --kind mail:send
+        bbq subscribe jobs --count 1 --exec 'exit 65' || true
+        until bbq peek jobs.dead | grep -q mail-17; do sleep 0.1; done
+    ";
+    let page = page("docs/guides/incident.md");
+    let script: String = blocks(&page, "run").iter().map(|block| block.text.as_str()).collect();
+    let shell = DocShell::start().await;
+    let output = shell.run(&format!("{INCIDENT}\n{script}\nbbq subscribe jobs --count 1"), &[]).await.ok();
+    assert!(output.ends_with("{\"to\": \"ada@example.org\"}\n"), "{output}");
+}
+
 /// The other tests replace the address, so this one checks the documented defaults.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_defaults_match_the_documentation() {

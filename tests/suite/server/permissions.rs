@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
 /// All calls target the queue or topic `q`.
-const GRANTS: [&str; 5] = ["manage:other", "publish:q", "consume:q", "manage:q", "admin"];
+const GRANTS: [&str; 6] = ["manage:other", "publish:q", "consume:q", "read:q", "manage:q", "admin"];
 
 /// A connection, and the name and value of a header to send with each call.
 struct Principal(Channel, &'static str, String);
@@ -116,15 +116,18 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
             allowed.extend(permitted);
         }
         let needs = match allowed[..] {
-            [true, true, true, true, true] => "any token",
-            [false, true, true, true, true] => "any permission on the queue",
-            [false, true, false, true, true] => "`publish` on the queue or topic",
-            [false, false, true, true, true] => "`consume` on the queue",
-            [false, false, false, true, true] => "`manage` on the queue or topic",
-            [true, false, false, true, true] => {
-                "`manage` on the queue; to others, the schedule does not exist"
+            [true, true, true, true, true, true] => "any token",
+            [false, true, true, true, true, true] => "any permission on the queue",
+            [false, true, false, false, true, true] => "`publish` on the queue or topic",
+            [false, true, false, true, true, true] => "`publish` or `read` on the queue",
+            [false, false, true, false, true, true] => "`consume` on the queue",
+            [false, false, false, true, true, true] => "`read` on the queue",
+            [false, false, false, false, true, true] => "`manage` on the queue or topic",
+            [true, false, false, true, true, true] => {
+                "`read` on the queue; to others, the schedule does not exist"
             }
-            [false, false, false, false, true] => "`admin`",
+            [true, false, false, false, true, true] => "`manage` on the schedule's queue",
+            [false, false, false, false, false, true] => "`admin`",
             _ => panic!("{}: {allowed:?} for {GRANTS:?}", method.name()),
         };
         match rows.iter_mut().find(|(permission, _)| *permission == needs) {

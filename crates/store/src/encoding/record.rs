@@ -224,6 +224,30 @@ mod tests {
     }
 
     #[test]
+    fn a_history_with_notes_matches_golden_bytes_and_round_trips() {
+        let notes = bbq_types::ErrorNotes {
+            earlier: vec![bbq_types::EarlierError { error: "e".into(), at: Timestamp(8) }],
+            unhandled: Some(bbq_types::Unhandled {
+                reason: "r".into(),
+                consumer_name: "n".into(),
+                at: Timestamp(9),
+            }),
+        };
+        let history = History { notes: notes.into_boxed(), ..History::default() }.into_shared();
+        let states =
+            DeliveryStates::from([(Sequence(10), DeliveryState { history, ..delivery_state(1, None) })]);
+        let pieces = encode(Sequence(10), &states);
+        let golden: [&[u8]; 4] = [
+            &[0, 1, 0, 0, 1],
+            &[0, 1, 1, 2, 0, 0, 0, 0, 0, 0], // up to the end of the history
+            &[14, 10, 4, 1, 1, b'e', 8, 18, 6, 1, 1, b'r', 1, b'n', 9],
+            &[2, 3, 0, 0, 0, 0, 0],
+        ];
+        assert_eq!(pieces[0][8..], golden.concat());
+        assert_eq!(decode_pieces(Sequence(10), &pieces), states);
+    }
+
+    #[test]
     fn references_that_do_not_match_the_states_or_the_consumers_are_rejected() {
         let state = delivery_state(1, Some(lease(&Arc::default())));
         let decodes = |references: &[usize]| {

@@ -36,6 +36,12 @@
 //! ack any a#1                          ack as the SQS endpoint does
 //! nack [after 5s|dead|unstarted] a#1
 //! snooze 5s a#1
+//! fail ERROR a#1                       nack with a reason
+//! put back REASON a#1                  snooze for 5 s with a reason
+//!
+//! hold q %kind|&key paused [5s]        also `resumed`, `unlimited`, or a rate    unsupported
+//!                                      such as 2/1s
+//! holds q                              with the messages known to wait           %mail:3 &k:0
 //!
 //! job q x                              the newest message with the id x          a running, a acked 42
 //! cancel q x                                                                     cancelled, requested
@@ -62,6 +68,7 @@
 //! leased q h                           leased messages whose labels start with h 2
 //! uncounted a, reason a                uncounted attempts; dead-letter reason    2, max_attempts
 //! crashes a, failure a                 crashes held against it; last failure     1, s: the lease expired
+//! errors a, unhandled a                earlier errors; why it was put back       first second, none
 //! deadline                             the time until a lease or a delay ends    30s, none
 //! ```
 //!
@@ -72,6 +79,7 @@
 mod admin;
 mod consume;
 mod env;
+mod holds;
 mod jobs;
 mod names;
 mod publish;
@@ -213,6 +221,17 @@ async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {
             script.settle(receipts, nack(Retry::Snooze(parse_duration(delay)))).await
         }
 
+        ["fail", error, receipts @ ..] => {
+            script.settle(receipts, Settlement::Nack { retry: Retry::Backoff, reason: (*error).into() }).await
+        }
+        ["put", "back", reason, receipts @ ..] => {
+            let retry = Retry::Snooze(Millis::seconds(5));
+            script.settle(receipts, Settlement::Nack { retry, reason: (*reason).into() }).await
+        }
+
+        ["hold", queue, group, change @ ..] => script.hold(queue, group, change).await,
+        ["holds", queue] => script.holds(queue).await,
+
         ["job", queue, id] => script.job(queue, id).await,
         ["cancel", queue, id] => script.cancel(queue, id).await,
         ["complete", receipt, result] => {
@@ -258,6 +277,15 @@ async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {
                 state.last_failure().map(|failure| format!("{}: {}", failure.consumer.name, failure.error))
             };
             script.describe(label, failure).await
+        }
+        ["errors", label] => {
+            let errors = |state: &bbq_types::DeliveryState| {
+                Some(syntax::list(state.earlier_errors().iter().map(|it| it.error.to_string())))
+            };
+            script.describe(label, errors).await
+        }
+        ["unhandled", label] => {
+            script.describe(label, |state| Some(state.unhandled()?.reason.to_string())).await
         }
         ["deadline"] => script.deadline().await,
         _ => panic!("no such line: {}", words.join(" ")),

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use bbq_engine::TRACKED_BYTES;
 use bbq_types::{
     Attributes, Content, DeliveryMode, Durability, Envelope, IdClaim, MessageId, Millis, Ordering, Overflow,
-    Priority, PublisherId, QueueSettings, ReceiptFailure, RetryBackoff, WallTime,
+    Priority, PublisherId, QueueSettings, RateLimit, ReceiptFailure, RetryBackoff, WallTime,
 };
 use prost::Message as _;
 use xxhash_rust::xxh3::xxh3_128;
@@ -61,8 +61,10 @@ pub fn error_name(error: &BrokerError) -> String {
         | BrokerError::DelayNotSupported(_)
         | BrokerError::PriorityNotSupported(_)
         | BrokerError::OrderingKeyNotSupported(_)
+        | BrokerError::HoldNotSupported(_)
         | BrokerError::FairnessKeyNotSupported(_) => "unsupported",
         BrokerError::DelayTooLong { .. } | BrokerError::TimeToLiveTooShort { .. } => "would-expire",
+        BrokerError::TooManyHolds { .. } => "too-many",
         BrokerError::SequenceReused(_) => "reused",
         BrokerError::SequenceTooOld(_) => "too-old",
         BrokerError::QueueBound { topic, .. } => return format!("bound to {topic}"),
@@ -82,6 +84,12 @@ pub fn parse_duration(word: &str) -> Millis {
     }
 }
 
+/// Parses `2/1s`. The burst is the whole rate.
+pub fn parse_rate(word: &str) -> RateLimit {
+    let (messages, period) = word.split_once('/').unwrap_or_else(|| panic!("not a rate: {word}"));
+    RateLimit { messages: number(messages), period: parse_duration(period), burst: number(messages) }
+}
+
 /// The inverse of [`parse_duration`].
 pub fn format_duration(duration: Millis) -> String {
     if duration.0.is_multiple_of(1000) {
@@ -98,7 +106,7 @@ pub struct NewMessage {
     pub content: Content,
 }
 
-/// Parses `label[:size][!priority][@ordering key][&fairness key][~delay][^ttl][=deduplication id][*id]`.
+/// Parses `label[%kind][:size][!priority][@ordering key][&fairness key][~delay][^ttl][=deduplication id][*id]`.
 /// `**id` replaces the message with that id. `~~delay` is the `deliver_at` that lies this long after `now`.
 /// The size is the stored one, in bytes. It can be from 3 to 129 more than that of the envelope.
 pub fn parse_message(word: &str, now: WallTime) -> NewMessage {
@@ -133,13 +141,14 @@ pub fn parse_message(word: &str, now: WallTime) -> NewMessage {
     // The body's tag and length take a byte each.
     let overhead = Content::new(&envelope, &[]).size() + 2;
     let length = take(':').map_or(1, |size| number(size) - overhead);
+    let kind = take('%').unwrap_or_default().to_owned();
     let deliver_at = date.map(|date| (std::time::UNIX_EPOCH + std::time::Duration::from_millis(date)).into());
     let id = id.map_or_default(|(id, _)| id.to_owned());
-    let message = Body { body: vec![b'.'; length as usize], id, deliver_at }.encode_to_vec();
+    let message = Body { body: vec![b'.'; length as usize], id, deliver_at, kind }.encode_to_vec();
     NewMessage { label: label.to_owned(), content: Content::new(&envelope, &message) }
 }
 
-/// A `bbq.v1.Message` with only its body, id and date.
+/// A `bbq.v1.Message` with only its body, id, date and kind.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Body {
     #[prost(bytes = "vec", tag = "1")]
@@ -148,6 +157,8 @@ struct Body {
     id: String,
     #[prost(message, optional, tag = "11")]
     deliver_at: Option<prost_types::Timestamp>,
+    #[prost(string, tag = "12")]
+    kind: String,
 }
 
 /// Parses `+key=value` words.
@@ -208,6 +219,8 @@ pub fn apply_settings(settings: &mut QueueSettings, words: &[&str]) {
                 Some(("delay", delay)) => settings.delay = parse_duration(delay),
                 Some(("in-flight", leases)) => settings.max_in_flight = NonZeroU32::new(number(leases)),
                 Some(("per-key", leases)) => settings.max_in_flight_per_key = NonZeroU32::new(number(leases)),
+                Some(("key-rate", "")) => settings.rate_limit_per_key = None,
+                Some(("key-rate", rate)) => settings.rate_limit_per_key = Some(parse_rate(rate)),
                 Some(("backoff", terms)) => settings.retry_backoff = backoff(terms),
                 Some(_) => panic!("not a setting: {other}"),
                 None => settings.lease_duration = Some(parse_duration(other)),

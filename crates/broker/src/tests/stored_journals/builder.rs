@@ -84,6 +84,11 @@ impl Builder {
         self.log(Command::Publish(Publication { uses_key_lanes: true, ..Publication::to(QUEUE, messages) }));
     }
 
+    /// Enters that a move has taken the next sequence of [`QUEUE`].
+    pub(super) fn skip_sequence(&mut self) {
+        self.published.push(Content(Default::default()));
+    }
+
     /// The terms of a new stream or call, for use in the next entry.
     pub(super) fn terms(&self, kind: ConsumerKind) -> LeaseTerms {
         let id = LeaseOwnerId(self.entries.len() as u64);

@@ -20,6 +20,7 @@ pub(super) fn all() -> Vec<History> {
         retained_results(),
         many_fairness_keys(),
         lanes_across_the_rise_to_20(),
+        retries_across_the_rise_to_24(),
         full_pages(),
         delayed_runs(),
         scattered_dead_letters(),
@@ -235,6 +236,35 @@ fn lanes_across_the_rise_to_20() -> History {
         builder.log(Command::FireTimers { limit: 1000 });
     }
     builder.finish("lanes across the rise to version 20")
+}
+
+/// The same commands before and after the rise. From version 24 on, a message keeps its earlier errors and the reason
+/// of a snooze, and an operator's retries get their own lanes.
+fn retries_across_the_rise_to_24() -> History {
+    let settings = QueueSettings { max_attempts: 0, ..QueueSettings::default() };
+    let mut builder = Builder::at_version(ClusterVersion(23), settings);
+    let queue = QUEUE;
+    for first in [1, 5] {
+        let with_key = Envelope { fairness_key: Some(7_u128.into()), ..Envelope::default() };
+        builder.publish([with_key, Envelope::default(), Envelope::default()]);
+        for attempt in 0..7 {
+            builder.lease(ConsumerKind::Receive, first..first + 2);
+            let lease_refs = builder.lease_refs(first..first + 2);
+            let reason = format!("{attempt}{}\nstack", "x".repeat(300)).into();
+            builder.log(Command::Nack { queue, lease_refs, retry: Retry::After(LEASE), reason });
+            builder.log(Command::Promote { queue, sequences: (first..first + 2).map(Sequence).collect() });
+        }
+        builder.lease(ConsumerKind::Receive, first + 1..first + 3);
+        nack(&mut builder, [first + 1], Retry::Snooze(LEASE));
+        nack(&mut builder, [first + 2], Retry::Never);
+        let MessageRef { sequence, size, priority } = builder.message_refs([first + 2])[0];
+        let target = Some(MoveTarget { queue, content: Content("moved".into()) });
+        let messages = vec![MoveEntry { sequence, size, priority, key: None, target }];
+        builder.log(Command::Move { queue, kind: MoveKind::Selected, messages });
+        builder.skip_sequence();
+        builder.log(Command::RaiseVersion(ClusterVersion(24)));
+    }
+    builder.finish("retries across the rise to version 24")
 }
 
 /// Retries, dead messages and lapsed leases fill a page by their size, and scheduled messages by their number.

@@ -324,6 +324,15 @@ fn other_commands() -> Vec<Golden> {
             vec![39, 7, 1, 8, 9],
         ),
         (Command::ConfirmDates, vec![40]),
+        (
+            Command::SetHold {
+                queue: QUEUE,
+                name: FairnessKey::MIN,
+                hold: bbq_types::Hold { group: bbq_types::Group::Kind("k".into()), pause: None, rate: None },
+            },
+            vec![42, 7, 1, 5, 10, 3, 0, 1, b'k'],
+        ),
+        (Command::ChargeRates { queue: QUEUE, groups: vec![FairnessKey::MIN; 2] }, vec![43, 7, 2, 1, 1]),
         (Command::FireTimers { limit: 100 }, vec![26, 100]),
     ]
 }
