@@ -79,6 +79,10 @@ type RateLimit struct {
 	Burst uint32
 }
 
+// RateLimitPerKey is a [RateLimit] for each [Message.FairnessKey], in an [Unordered] queue. Messages without a key
+// are not limited. The zero value means no limit.
+type RateLimitPerKey RateLimit
+
 // CircuitBreaker makes a queue deliver only probes after a run of failures, until one is acked. Meanwhile
 // failures use no attempts. It is not for [FIFO] or [AtMostOnce] queues. The zero value means none.
 type CircuitBreaker struct {
@@ -226,11 +230,20 @@ func (d Description) set(settings *bbqv1.QueueSettings) string {
 }
 
 func (r RateLimit) set(settings *bbqv1.QueueSettings) string {
-	settings.RateLimit = nil
-	if r != (RateLimit{}) {
-		settings.RateLimit = &bbqv1.RateLimit{Messages: r.Messages, Period: duration(r.Period), Burst: r.Burst}
-	}
+	settings.RateLimit = r.wire()
 	return "rate_limit"
+}
+
+func (r RateLimitPerKey) set(settings *bbqv1.QueueSettings) string {
+	settings.RateLimitPerKey = RateLimit(r).wire()
+	return "rate_limit_per_key"
+}
+
+func (r RateLimit) wire() *bbqv1.RateLimit {
+	if r == (RateLimit{}) {
+		return nil
+	}
+	return &bbqv1.RateLimit{Messages: r.Messages, Period: duration(r.Period), Burst: r.Burst}
 }
 
 func (c CircuitBreaker) set(settings *bbqv1.QueueSettings) string {

@@ -57,6 +57,15 @@ func TestEnsureQueueWithUnchangedSettingsNeedsOnlyThePermissionToConsume(t *test
 	}
 }
 
+func TestARateForEachKeyIsSetAndRemoved(t *testing.T) {
+	ctx, client := t.Context(), direct(t)
+	queue := newQueue(t, client, RateLimitPerKey{Messages: 5, Period: time.Minute, Burst: 2})
+	rate := must(client.ensureQueue(ctx, queue, nil)).GetRateLimitPerKey()
+	is(t, "the rate", RateLimit{rate.GetMessages(), rate.GetPeriod().AsDuration(), rate.GetBurst()},
+		RateLimit{5, time.Minute, 2})
+	is(t, "no rate", must(client.ensureQueue(ctx, queue, []QueueSetting{RateLimitPerKey{}})).GetRateLimitPerKey(), nil)
+}
+
 func TestASettingNamesItsField(t *testing.T) {
 	all := []QueueSetting{
 		FIFO, AtMostOnce, Buffered, DropOldest, LeaseDuration(1), MaxAttempts(1), RetryBackoff{Max: 1},
@@ -64,7 +73,7 @@ func TestASettingNamesItsField(t *testing.T) {
 		MaxMessages(1), MaxBytes(1), DeduplicationWindow(1), SingleActiveConsumer(true), Paused(true),
 		Description("x"), ProcessingTimeout(1), Delay(1), DiscardDeadLetters(true), DeadLetterExpired(true),
 		RateLimit{Messages: 1}, MaxInFlightPerKey(1), CircuitBreaker{Failures: 1}, OutcomeRetention(1),
-		QueueMaxInFlight(1),
+		QueueMaxInFlight(1), RateLimitPerKey{Messages: 1},
 	}
 	fields := new(bbqv1.QueueSettings).ProtoReflect().Descriptor().Fields()
 	if len(all) != fields.Len() {

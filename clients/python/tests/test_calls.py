@@ -13,6 +13,7 @@ from bbq_client import (
     DeadlineExceeded,
     Message,
     Profile,
+    RateLimit,
     Unavailable,
     proto,
 )
@@ -144,6 +145,14 @@ class Calls(ServerTest):
             await AsyncClient.connect(Profile("https://localhost:1"), wait=0)
         with self.assertRaisesRegex(CertificateError, "BBQ_CA_FILE"):
             await AsyncClient.connect(replace(self.profile, ca=None))
+
+    async def test_a_rate_for_each_key_is_set_and_removed(self) -> None:
+        request = proto.GetQueueRequest(name=self.queue)
+        await self.client.ensure_queue(self.queue, rate_limit_per_key=RateLimit(5, period=60, burst=2))
+        rate = (await self.client.call(request)).queue.settings.rate_limit_per_key
+        self.assertEqual((rate.messages, rate.period.seconds, rate.burst), (5, 60, 2))
+        await self.client.ensure_queue(self.queue, rate_limit_per_key=None)
+        self.assertFalse((await self.client.call(request)).queue.settings.HasField("rate_limit_per_key"))
 
     async def test_ensuring_a_schedule_resets_the_omitted_settings_and_keeps_its_pause(self) -> None:
         name = self.queue

@@ -102,6 +102,8 @@ export interface QueueSettings {
   deadLetterExpired?: boolean | null;
   /** At most `messages` deliveries per `periodMs` (default 1 s), `burst` at once (1). Default: no limit. */
   rateLimit?: { messages: number; periodMs?: number; burst?: number } | null;
+  /** Like `rateLimit`, for each `fairnessKey` of an unordered queue. Messages without a key are not limited. */
+  rateLimitPerKey?: { messages: number; periodMs?: number; burst?: number } | null;
   /** The maximum number of leased messages across all consumers. Default, and 0: no limit. */
   maxInFlight?: number | null;
   /** The maximum number of leased messages with the same `fairnessKey`. Default, and 0: no limit. */
@@ -145,10 +147,8 @@ const SETTINGS: { [Name in keyof QueueSettings]-?: (value: NonNullable<QueueSett
   delayMs: (value) => ({ delay: duration(value) }),
   discardDeadLetters: (value) => ({ discardDeadLetters: value }),
   deadLetterExpired: (value) => ({ deadLetterExpired: value }),
-  // The defaults are explicit, because `matches` skips omitted parts: 5 a second would match 5 a minute.
-  rateLimit: ({ messages, periodMs = 1_000, burst }) => ({
-    rateLimit: { messages, period: duration(periodMs), burst: burst || 1 },
-  }),
+  rateLimit: (value) => ({ rateLimit: wireRate(value) }),
+  rateLimitPerKey: (value) => ({ rateLimitPerKey: wireRate(value) }),
   maxInFlight: (value) => ({ maxInFlight: value }),
   maxInFlightPerKey: (value) => ({ maxInFlightPerKey: value }),
   circuitBreaker: ({ failures, maxProbeIntervalMs: probeMs = 1_000, maxOpenMs = 3_600_000 }) => ({
@@ -156,6 +156,14 @@ const SETTINGS: { [Name in keyof QueueSettings]-?: (value: NonNullable<QueueSett
   }),
   outcomeRetentionMs: (value) => ({ outcomeRetention: duration(value) }),
 };
+
+function wireRate({
+  messages,
+  periodMs = 1_000,
+  burst,
+}: NonNullable<QueueSettings["rateLimit"]>): NonNullable<Init["rateLimit"]> {
+  return { messages, period: duration(periodMs), burst: burst || 1 };
+}
 
 /** Creates the queue, or updates those of the given settings that differ. */
 export async function ensureQueue(admin: AdminClient, name: string, settings: QueueSettings): Promise<void> {

@@ -32,6 +32,17 @@ test(
   },
 );
 
+test("a rate for each key is set and removed", TIMEOUT, async (context) => {
+  const { client, queue } = await setUp(context, {
+    rateLimitPerKey: { messages: 5, periodMs: 60_000, burst: 2 },
+  });
+  const stored = async () => (await client.admin.getQueue({ name: queue })).queue?.settings?.rateLimitPerKey;
+  const rate = await stored();
+  assert.deepEqual([rate?.messages, rate?.period?.seconds, rate?.burst], [5, 60n, 2]);
+  await client.ensureQueue(queue, { rateLimitPerKey: null });
+  assert.equal(await stored(), undefined);
+});
+
 test("ensuring a schedule resets the omitted settings, and keeps its pause", TIMEOUT, async (context) => {
   const { client, queue } = await setUp(context);
   await client.ensureSchedule("s", { cron: "0 3 * * *", queue, paused: true, timeZone: "Asia/Tokyo" });

@@ -107,6 +107,8 @@ class Settings(TypedDict, total=False):
     """How long the outcome of a message with an id is kept: 1 s to 365 days. Default: 3 days."""
     rate_limit: RateLimit | None
     """Limits the rate of deliveries. Default, and None: no limit."""
+    rate_limit_per_key: RateLimit | None
+    """Limits the rate of each `fairness_key`, in an unordered queue. Default, and None: no limit."""
     max_in_flight: int
     """The maximum number of leased messages across all consumers. Default, and 0: no limit."""
     max_in_flight_per_key: int

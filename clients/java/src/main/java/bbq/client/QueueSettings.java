@@ -207,18 +207,38 @@ public final class QueueSettings {
    * attempts.
    */
   public QueueSettings rateLimit(int messages, Duration period, int burst) {
-    return with(
-        "rate_limit",
-        bbq.v1.RateLimit.newBuilder()
-            .setMessages(messages)
-            .setPeriod(Times.wire(period))
-            .setBurst(burst == 0 ? 1 : burst)
-            .build());
+    return with("rate_limit", rate(messages, period, burst));
   }
 
   /** Removes the rate limit. A new queue has none. */
   public QueueSettings noRateLimit() {
     return with("rate_limit", null);
+  }
+
+  /** Like {@link #rateLimitPerKey(int, Duration, int)} with a burst of 1. */
+  public QueueSettings rateLimitPerKey(int messages, Duration period) {
+    return rateLimitPerKey(messages, period, 1);
+  }
+
+  /**
+   * Like {@link #rateLimit(int, Duration, int)} for each fairness key, in an UNORDERED queue.
+   * Messages without a key are not limited.
+   */
+  public QueueSettings rateLimitPerKey(int messages, Duration period, int burst) {
+    return with("rate_limit_per_key", rate(messages, period, burst));
+  }
+
+  /** Removes the rate limit for each key. A new queue has none. */
+  public QueueSettings noRateLimitPerKey() {
+    return with("rate_limit_per_key", null);
+  }
+
+  private static bbq.v1.RateLimit rate(int messages, Duration period, int burst) {
+    return bbq.v1.RateLimit.newBuilder()
+        .setMessages(messages)
+        .setPeriod(Times.wire(period))
+        .setBurst(burst == 0 ? 1 : burst)
+        .build();
   }
 
   /**

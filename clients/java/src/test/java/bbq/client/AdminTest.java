@@ -132,6 +132,7 @@ class AdminTest extends AdminServiceImplBase {
             .paused(true)
             .description("x")
             .rateLimit(1, time)
+            .rateLimitPerKey(1, time)
             .maxInFlightPerKey(1)
             .circuitBreaker(1)
             .outcomeRetention(time)

@@ -41,6 +41,22 @@ class EnsureTest {
   }
 
   @Test
+  void aRateForEachKeyIsSetAndRemoved() {
+    String name = newQueue(new QueueSettings().rateLimitPerKey(5, Duration.ofMinutes(1), 2));
+    bbq.v1.RateLimit rate = settingsOf(name).getRateLimitPerKey();
+    assertEquals(
+        List.of(5, 60L, 2),
+        List.of(rate.getMessages(), rate.getPeriod().getSeconds(), rate.getBurst()));
+    admin().ensureQueue(name, new QueueSettings().noRateLimitPerKey());
+    assertFalse(settingsOf(name).hasRateLimitPerKey());
+  }
+
+  private static bbq.v1.QueueSettings settingsOf(String name) {
+    bbq.v1.GetQueueRequest request = bbq.v1.GetQueueRequest.newBuilder().setName(name).build();
+    return admin().admin(stub -> stub.getQueue(request)).getQueue().getSettings();
+  }
+
+  @Test
   void anUnchangedQueueNeedsOnlyConsume() {
     QueueSettings none = new QueueSettings();
     Duration second = Duration.ofSeconds(1);
