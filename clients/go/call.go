@@ -13,6 +13,7 @@ import (
 	"fmt"
 	"maps"
 	"reflect"
+	"regexp"
 	"slices"
 )
 
@@ -23,6 +24,17 @@ const (
 
 var errNotACall error = Permanent(
 	`the body of a kind's job must be empty, or like {"args": [7]} or {"kwargs": {"name": "Ada"}}`)
+
+// encoding/json has no error type for an unknown field.
+var unknownFieldError = regexp.MustCompile(`json: (unknown field "(?:[^"\\]|\\.)*")`)
+
+// summarizeMisfit describes an error of decodeCall without the job's values, which the error's own text may quote.
+func summarizeMisfit(err error) string {
+	if match := unknownFieldError.FindStringSubmatch(err.Error()); match != nil {
+		return match[1]
+	}
+	return "the arguments do not fit; see the worker's log"
+}
 
 func takesNoArgument[T any]() bool {
 	argType := reflect.TypeFor[T]()

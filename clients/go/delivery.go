@@ -60,6 +60,8 @@ type Delivery struct {
 	runner atomic.Pointer[runner]
 	// isPutBack is set if the router has snoozed the job without starting it. That is no attempt.
 	isPutBack atomic.Bool
+	// unhandledReason is set if the router has put the job back for another worker. The snooze carries this reason.
+	unhandledReason atomic.Pointer[Reason]
 	// overdue is set if the attempt has timed out while its handler runs on. The channel gets the handler's result.
 	overdue atomic.Pointer[<-chan error]
 

@@ -93,7 +93,8 @@ type MessageStatus struct {
 	FinishedAt time.Time
 	// Attempts includes a running one.
 	Attempts uint32
-	// LastError is why the latest failed attempt failed, or why the message is dead.
+	// LastError is why the latest failed attempt failed, why the message is dead, or why the message waits for
+	// another worker.
 	LastError string
 	// Progress is the running attempt's latest. A restart or a change of leader clears it.
 	Progress []byte

@@ -457,7 +457,8 @@ func TestAMiddlewaresFailureCountsAsTheKinds(t *testing.T) {
 
 func TestAHandlerThatIgnoresItsTimeoutKeepsItsSlotAndItsRetryWaits(t *testing.T) {
 	ctx, logs, client := bounded(t), logged(t), direct(t)
-	kind := NewKind[int]("a", unusedQueue(), Timeout(time.Millisecond), RetryBackoff{})
+	queue := unusedQueue()
+	kind := NewKind[int]("a", queue, Timeout(time.Millisecond), RetryBackoff{})
 	var router Router
 	var calls atomic.Int32
 	release := make(chan struct{})
@@ -467,11 +468,17 @@ func TestAHandlerThatIgnoresItsTimeoutKeepsItsSlotAndItsRetryWaits(t *testing.T)
 		<-release
 		return nil
 	}).runner.grace = time.Millisecond
-	must(kind.Enqueue(ctx, client, 1))
+	must(kind.With(Message{ID: "hanging"}).Enqueue(ctx, client, 1))
 	wait := background(t, func() error { return client.WorkRouter(ctx, &router, Concurrency(2), GraceTime(0)) })
 	until(t, "the retry waits", func() bool { return logs.lines("waits for an earlier attempt") == 1 })
 	is(t, "the calls", calls.Load(), 1)
 	is(t, "the records", logs.lines(`outcome=retrying error="*bbq.TimeoutError`), 1)
+	var status MessageStatus
+	until(t, "the snooze", func() bool {
+		status = must(client.GetMessage(ctx, string(queue), "hanging"))
+		return status.State == StateScheduled
+	})
+	says(t, errors.New(status.LastError), "TimeoutError")
 	must(kind.Enqueue(ctx, client, 2))
 	says(t, wait(), "all slots", "message 1 [a]", "message 2 [a]")
 }

@@ -55,29 +55,42 @@ func (r *Router) On(kind string, handler Handler) {
 }
 
 // Handle is a [Handler] that runs the one for the message's kind. A message of an unknown kind is snoozed for
-// 5 s to 5 min, and its kind is logged as an error once a minute. An hour after it was due, it fails like any
-// other message.
+// 5 s to 5 min, with a reason that `bbq failures` shows, and its kind is logged as an error once a minute. An hour
+// after it was due, it fails like any other message.
 //
 // A kind's attempts, backoff and hook are applied by the caller, if that is a worker or package bbqtest.
 func (r *Router) Handle(ctx context.Context, job *Delivery) error {
 	if handler := r.handlers[job.Kind]; handler != nil {
 		return handler(ctx, job)
 	}
-	return r.waitForOtherWorker(ctx, job,
-		"bbq: a kind has no handler, so its messages wait up to an hour for another worker",
-		fmt.Errorf("this worker has no handler for the kind %q; add one with Kind.Register or Router.On", job.Kind))
+	reason := fmt.Sprintf("this worker has no handler for the kind %q", job.Kind)
+	return r.waitForOtherWorker(ctx, job, mismatch{
+		logLine: "bbq: a kind has no handler, so its messages wait up to an hour for another worker",
+		reason:  Reason(reason),
+		problem: errors.New(reason + "; add one with Kind.Register or Router.On"),
+	})
+}
+
+// mismatch describes why this worker cannot run a job that another worker may run.
+type mismatch struct {
+	logLine string
+	// reason goes with the snooze. The server groups jobs by their reason, so it has no value from the job.
+	reason Reason
+	// problem is logged, and fails the job after the wait.
+	problem error
 }
 
 // waitForOtherWorker returns a snooze, or the problem once the job has waited long enough.
-func (r *Router) waitForOtherWorker(ctx context.Context, job *Delivery, logLine string, problem error) error {
+func (r *Router) waitForOtherWorker(ctx context.Context, job *Delivery, why mismatch) error {
 	waited := min(time.Since(job.PublishedAt.Add(max(job.publishedDelay, 0))), time.Since(job.publishedDeliverAt))
 	if waited > unknownKindWait {
-		return problem
+		return why.problem
 	}
 	if r.shouldLog(job.Kind) {
-		job.logger().ErrorContext(ctx, logLine, "queue", job.Queue, "task", job.Kind, "error", problem)
+		job.logger().ErrorContext(ctx, why.logLine, "queue", job.Queue, "task", job.Kind, "error", why.problem)
 	}
 	job.isPutBack.Store(true)
+	job.unhandledReason.Store(&why.reason)
 	return Snooze(min(max(waited/10, unknownKindSnoozeMin), unknownKindSnoozeMax))
 }
 

@@ -51,6 +51,33 @@ func TestAKindWithoutAHandlerIsSnoozedForAnHourAndLoggedOnceAMinute(t *testing.T
 	})
 }
 
+func TestOnlyASnoozeForAnotherWorkerHasAReason(t *testing.T) {
+	logged(t)
+	ctx, client, queue := bounded(t), direct(t), unusedQueue()
+	var router Router
+	NewKind[welcome]("welcome", queue).Register(&router, func(context.Context, *Delivery, welcome) error {
+		return fmt.Errorf("not yet: %w", Snooze(time.Hour))
+	})
+	check(client.EnsureQueue(ctx, string(queue)))
+	defer beginRouter(t, client, &router)()
+	const misfit = `this worker's kind "welcome" cannot take the call: `
+	for i, each := range []struct{ kind, body, reason string }{
+		{"newer", ``, `this worker has no handler for the kind "newer"`},
+		{"welcome", `{"args":[{"user_id":7,"coupon":"secret"}]}`, misfit + `unknown field "coupon"`},
+		{"welcome", `{"args":[{"user_id":7.5}]}`, misfit + "the arguments do not fit; see the worker's log"},
+		{"welcome", `{"args":[{"user_id":7}]}`, ""},
+	} {
+		id := fmt.Sprint(i)
+		must(client.Publish(ctx, string(queue), Message{ID: id, Kind: each.kind, Body: []byte(each.body)}))
+		var status MessageStatus
+		until(t, "the snooze", func() bool {
+			status = must(client.GetMessage(ctx, string(queue), id))
+			return status.State == StateScheduled
+		})
+		is(t, "the reason", status.LastError, each.reason)
+	}
+}
+
 func TestTheWaitForAHandlerStartsAfterTheDelay(t *testing.T) {
 	logged(t)
 	client := direct(t)

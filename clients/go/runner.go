@@ -98,10 +98,13 @@ func (k Kind[T]) Register(
 			return err
 		}
 		if err != nil {
-			// Not %w, because a Permanent from an UnmarshalJSON method must not skip the attempts.
-			return router.waitForOtherWorker(ctx, job, "bbq: a job does not fit its kind, so it waits up to an hour "+
-				"for another worker", fmt.Errorf("this worker's kind %q cannot take the call: %v; "+
-				"deploy a worker whose argument type fits", r.name, err))
+			return router.waitForOtherWorker(ctx, job, mismatch{
+				logLine: "bbq: a job does not fit its kind, so it waits up to an hour for another worker",
+				reason:  Reason(fmt.Sprintf("this worker's kind %q cannot take the call: %s", r.name, summarizeMisfit(err))),
+				// Not %w, because a Permanent from an UnmarshalJSON method must not skip the attempts.
+				problem: fmt.Errorf("this worker's kind %q cannot take the call: %v; "+
+					"deploy a worker whose argument type fits", r.name, err),
+			})
 		}
 		return r.attempt(ctx, job, func(ctx context.Context) error { return handler(ctx, job, arg) })
 	})

@@ -33,6 +33,7 @@ type NackOption interface {
 type Delay time.Duration
 
 // Reason is kept as the message's last failure, and with its dead letter. It is truncated to 1 KiB.
+// Beside a [Snooze], a reason says that this worker cannot run the message and another worker may.
 type Reason string
 
 func (d Delay) nack(disposition *disposition) {

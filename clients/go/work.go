@@ -345,7 +345,7 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 		}
 	}
 	span.End()
-	result := dispositionFor(failure)
+	result := dispositionFor(job, failure)
 	record := attemptRecord{job: job, duration: time.Since(started), failure: failure}
 	if runner := job.runner.Load(); runner != nil && err != nil {
 		result = runner.fail(ctx, job, err, result)
@@ -366,14 +366,18 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 }
 
 // dispositionFor chooses the settlement for a handler's error, which is nil on success.
-func dispositionFor(err *report) disposition {
+func dispositionFor(job *Delivery, err *report) disposition {
 	switch {
 	case err == nil:
 		return disposition{ack: true}
 	case err.isPermanent:
 		return deadLetterDisposition(err.reason())
 	case err.snooze != nil:
-		return nackDisposition([]NackOption{*err.snooze})
+		options := []NackOption{*err.snooze}
+		if reason := job.unhandledReason.Load(); reason != nil {
+			options = append(options, *reason)
+		}
+		return nackDisposition(options)
 	}
 	nack := disposition{reason: err.reason()}
 	if err.retryAfter != nil {

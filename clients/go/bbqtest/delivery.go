@@ -30,7 +30,7 @@ const (
 // Outcome is what a server would have been told about a delivery.
 type Outcome struct {
 	Settlement Settlement
-	// Reason is that of a nack or a dead letter.
+	// Reason is that of a nack, a dead letter, or a router's snooze for another worker.
 	Reason string
 	// Delay is that of a nack or a snooze. It is nil if the queue's backoff applies.
 	Delay *time.Duration

@@ -83,7 +83,13 @@ def not_json() -> object:
 @tasks.task(attempts=3, backoff=0, retry_on=OSError, on_failure=note_failure)
 def raises(*errors: str) -> str:
     """Raises the next of `errors` at each run, and succeeds when none is left."""
-    known = {"os": OSError(), "key": KeyError(), "permanent": Permanent(), "snooze": Snooze(0)}
+    known = {
+        "os": OSError(),
+        "key": KeyError(),
+        "permanent": Permanent(),
+        "snooze": Snooze(0),
+        "long snooze": Snooze(FOREVER),
+    }
     runs = len(Path(current_job().id).read_text().splitlines())
     if runs <= len(errors):
         raise known[errors[runs - 1]]

@@ -22,6 +22,7 @@ from servers import TIMEOUT, LatePort
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
+MISFIT = "this worker's task {!r} cannot take the call: {}"
 MODES = {"threads": "--concurrency", "processes": "--processes"}
 in_both_modes = pytest.mark.parametrize("mode", MODES.values(), ids=list(MODES))
 
@@ -248,6 +249,37 @@ def test_an_unknown_kind_is_snoozed_and_logged(running: Worker) -> None:
     job = running.publish("newer", "")
     until(lambda: "has no task 'newer'" in running.log.read_text())
     until(lambda: (status := job.status()).ready_at and status.attempts == 0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "reason"),
+    [
+        ("renamed", "", "this worker has no task 'renamed'"),
+        ("waits", '{"kwargs": {"coupon": "secret"}}', MISFIT.format("waits", "unknown argument 'coupon'")),
+        (
+            "scale",
+            '{"args": [{"x": 1, "y": 2, "z": "secret"}], "kwargs": {"by": 1}}',
+            MISFIT.format("scale", "unknown field 'z'"),
+        ),
+        (
+            "scale",
+            '{"args": ["secret"], "kwargs": {"by": 1}}',
+            MISFIT.format("scale", "the arguments do not fit; see the worker's log"),
+        ),
+    ],
+    ids=["task", "argument", "field", "type"],
+)
+def test_a_snooze_for_another_worker_has_a_reason(running: Worker, kind: str, body: str, reason: str) -> None:
+    job = running.publish(kind, body)
+    until(lambda: job.status().state == "scheduled")
+    assert job.status().last_error == reason
+    job.cancel()
+
+
+def test_a_tasks_own_snooze_has_no_reason(running: Worker) -> None:
+    job = running.enqueue(app.raises, "long snooze")
+    until(lambda: job.status().state == "scheduled")
+    assert job.status().last_error == ""
 
 
 @in_both_modes

@@ -45,7 +45,18 @@ export class Snooze extends Error {
 }
 
 /** The snooze of a job that this worker cannot start yet. It is no attempt, so it leaves no record. */
-export class Deferral extends Snooze {}
+export class Deferral extends Snooze {
+  /**
+   * Only a job that waits for another worker has a `reason`. The server groups jobs by their reason, so the
+   * reason has no value from the job.
+   */
+  constructor(
+    delayMs: number,
+    readonly reason?: string,
+  ) {
+    super(delayMs);
+  }
+}
 
 /** Unlike `instanceof`, this matches across copies of the package. Next.js bundles several. */
 const BRAND = Symbol.for("bbq-client.failure");
@@ -72,8 +83,11 @@ function requestedNack(error: unknown, depth: number): Nack {
   if (brand === "Permanent") return { deadLetter: true };
   // Without a compiler, a delay may be of any type.
   if (brand === "RetryAfter") return { delayMs: Number((error as RetryAfter).delayMs) };
-  if (brand === "Snooze" || brand === "Deferral")
-    return { delayMs: Number((error as Snooze).delayMs), snooze: true };
+  if (brand === "Snooze") return { delayMs: Number((error as Snooze).delayMs), snooze: true };
+  if (brand === "Deferral") {
+    const { delayMs, reason } = error as Deferral;
+    return { delayMs, snooze: true, ...(reason && { reason }) };
+  }
   if (depth >= CHAIN_MAX) return {};
   // Aggregates that contain themselves must not take exponential time.
   const causes = causesOf(error);

@@ -67,7 +67,7 @@ export class MessageStatus {
   readonly finishedAt: Date | undefined;
   /** The number of attempts so far, including a running one. */
   readonly attempts: number;
-  /** Why the latest failed attempt failed, or why the message is dead. Empty if none has failed. */
+  /** Why the latest failed attempt failed, or why the message is dead or waits for another worker. */
   readonly lastError: string;
   /** The running attempt's latest progress; empty if none. A restart or a change of leader clears it. */
   readonly progress: Uint8Array;

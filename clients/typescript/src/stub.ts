@@ -43,7 +43,10 @@ export interface Nack {
   delayMs?: number;
   /** Dead-letter the message instead of retrying it. */
   deadLetter?: boolean;
-  /** Kept as the message's last failure, and with a dead letter. Cut to 1 KiB. */
+  /**
+   * Kept as the message's last failure, and with a dead letter. Cut to 1 KiB. With `snooze`, a reason says that
+   * this worker cannot run the message and another worker may.
+   */
   reason?: string;
   /** Work never started: the message is ready at once, and the attempt does not count. */
   unstarted?: boolean;

@@ -466,6 +466,7 @@ test("a hanging job keeps its lease for 30 s, and its retry waits without an att
   finish.open();
   await Promise.all([ended, retried]);
   assert.deepEqual(retry.outcome, { kind: "snoozed", delayMs: 1_000 });
+  assert.equal(retry.settledNack?.reason, undefined);
   assert.deepEqual([run.mock.callCount(), errors.length], [1, 1]);
   assert.deepEqual(
     records.map(({ outcome }) => outcome),
@@ -532,6 +533,26 @@ test("a call with surplus arguments waits for a newer worker, for an hour", TIME
   assert.equal(
     (await runHandler(new Runner(new Map(), [], logger, 2 * HOUR_MS).handle, delayed)).kind,
     "snoozed",
+  );
+});
+
+test("only a snooze for another worker has a reason", TIMEOUT, async (context) => {
+  const { tasks, queue } = await setUp(context);
+  tasks.task("refund", (_id: number) => Promise.reject(new bbq.Snooze(HOUR_MS)));
+  void tasks.work(QUIET);
+  for (const [id, kind, body, reason] of [
+    ["a", "newer", "", 'this worker has no task "newer"'],
+    ["b", "refund", '{"args":[7,"secret"]}', "task refund got 2 arguments, but takes 1 in this worker"],
+    ["c", "refund", '{"args":[7]}', ""],
+  ] as const) {
+    await server.client.publish(queue, { id, kind, body });
+    await until(async () => (await server.client.getMessage(queue, id)).state === "scheduled");
+    assert.equal((await server.client.getMessage(queue, id)).lastError, reason);
+  }
+  const groups = await server.client.listFailures(queue);
+  assert.deepEqual(
+    groups.map((group) => group.examples[0]?.failure?.unhandled),
+    [true, true],
   );
 });
 

@@ -57,6 +57,17 @@ class Snooze(Exception):
         super().__init__(self.delay)
 
 
+class Unhandled(Snooze):
+    """The snooze of a job that this worker cannot run, and another worker may.
+
+    The server groups jobs by `reason`, so the reason has no value from the job.
+    """
+
+    def __init__(self, delay: Seconds, reason: str) -> None:
+        super().__init__(delay)
+        self.reason = reason
+
+
 class ChildError(Exception):
     """Stands for an exception in the worker's log, if the task has raised it in a child process."""
 
@@ -80,6 +91,8 @@ def nack_for(error: BaseException, prefix: str = "") -> Nack:
     """
     try:
         request = _find_request(error, DEPTH_MAX)
+        if isinstance(request, Unhandled):
+            return Nack(request.delay, reason=request.reason, snooze=True)
         if isinstance(request, Snooze):
             return Nack(request.delay, snooze=True)
         delay = request.delay if isinstance(request, RetryAfter) else None

@@ -58,7 +58,8 @@ class MessageStatus:
         ready_at: When a scheduled or retrying message becomes ready.
         started_at: When the running attempt began, or the one that ended the message.
         attempts: The attempts so far, including a running one.
-        last_error: Why the latest failed attempt failed, or why the message is dead. Empty if none has.
+        last_error: Why the latest failed attempt failed, why the message is dead, or why the message waits
+            for another worker. Otherwise empty.
         progress: The latest of the running attempt. Empty if there is none, also after a server restart.
         result: That of a message that has succeeded. Empty if there was none.
         result_dropped: Whether a result was not kept: it exceeded 16 KiB, or the server had no room.

@@ -262,6 +262,7 @@ class Nack:
         reason: Kept as the message's last failure, and with a dead letter. Cut to 1 KiB.
         unstarted: Work never started: the message is ready at once, and the attempt does not count.
         snooze: Nothing failed: the message returns after `delay` (None: 1 s), and the attempt does not count.
+            A `reason` then says that this worker cannot run the message and another worker may.
     """
 
     delay: Seconds | None = None

@@ -126,7 +126,7 @@ export class Runner {
     const waitedMs = Date.now() - Math.max(dueAtMs, (publishedAt?.getTime() ?? 0) + this.queueDelayMs);
     if (waitedMs > NEWER_WORKER_WAIT_MS) return new Error(`${problem}; ${remedy}`);
     this.#logWaiting(kind, `${queue}: ${problem}; such jobs wait up to an hour for a newer worker`);
-    return new Deferral(Math.min(Math.max(waitedMs / 10, SNOOZE_MIN_MS), SNOOZE_MAX_MS));
+    return new Deferral(Math.min(Math.max(waitedMs / 10, SNOOZE_MIN_MS), SNOOZE_MAX_MS), problem);
   }
 
   /** Logs at most once a minute for each kind. */

@@ -50,6 +50,12 @@ def outer_signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function, follow_wrapped=False, annotation_format=Format.FORWARDREF)
 
 
+class _UnknownField(ValueError):
+    def __init__(self, path: str, name: str) -> None:
+        super().__init__(f"{path} has no field {name!r}")
+        self.name = name
+
+
 class Codec:
     """Converts the values of one function, guided by its annotations."""
 
@@ -139,7 +145,12 @@ class Codec:
         return True
 
     def _incompatible(self, error: Exception) -> IncompatibleCall:
-        return IncompatibleCall(f"this worker's task {self._name!r} cannot take the call: {error}")
+        incompatible = IncompatibleCall(f"this worker's task {self._name!r} cannot take the call: {error}")
+        if isinstance(error, _UnknownField):
+            incompatible._summary = f"unknown field {error.name!r}"
+        elif isinstance(error, TypeError) and (refused := _UNEXPECTED_KEYWORD.search(str(error))):
+            incompatible._summary = f"unknown argument {refused[1]!r}"
+        return incompatible
 
     def _bind(self, count: int, *keywords: str) -> None:
         self._signature.bind(*range(count), **dict.fromkeys(keywords))
@@ -289,7 +300,7 @@ def _check_whole(sent: Any, converted: Any, path: str) -> None:
             if key in members:
                 _check_whole(item, members[key], f"{path}.{key}")
             elif not _json.is_zero(item):
-                raise ValueError(f"{path} has no field {key!r}")
+                raise _UnknownField(path, key)
 
 
 def _is_whole(sent: Any, converted: Any) -> bool:

@@ -21,6 +21,9 @@ class TaskCrashed(Exception):
 class IncompatibleCall(Exception):
     """The failure of a job that has waited in vain for a worker whose task can take its arguments."""
 
+    # The problem without the job's values, which the exception's own text may quote.
+    _summary = "the arguments do not fit; see the worker's log"
+
 
 class Lease(Protocol):
     """The part of a `Delivery` that changes while a task runs."""

@@ -116,7 +116,7 @@ class ProcessRunner(Runner):
             if not isinstance(outcome, Failure):
                 return outcome
             if isinstance(outcome.error, IncompatibleCall):
-                self._wait_for_deploy(delivery, str(outcome.error))
+                self._wait_for_compatible_task(delivery, outcome.error)
             cause = task.timeout_error() if was_interrupted else outcome.error
             delivery._delivery._has_failed_in_child = True
             raise fail(task, delivery, outcome, lambda: _run_hook(child, delivery, cause))

@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from .. import _attempts, proto
-from .._failures import Snooze
+from .._failures import Snooze, Unhandled
 from .._log import Log
 from .._waiting import Caller
 from ..delivery import Delivery
@@ -57,7 +57,7 @@ class Runner:
         delivery._delivery._success_level = logging.INFO
         if (task := self._tasks.get(delivery.kind)) is None:
             problem = f"this worker has no task {delivery.kind!r}"
-            self._wait_for_deploy(delivery, problem)
+            self._wait_for_deploy(delivery, problem, reason=problem)
             raise LookupError(f"{problem}; import its module in the worker")
         started_at = time.monotonic()
         result = self._attempt(task, delivery)
@@ -68,8 +68,12 @@ class Runner:
     def _attempt(self, task: Definition, delivery: Delivery) -> bytes | None:
         raise NotImplementedError
 
-    def _wait_for_deploy(self, delivery: Delivery, problem: str) -> None:
-        """Raises Snooze, unless the job has waited long enough for another worker."""
+    def _wait_for_compatible_task(self, delivery: Delivery, error: IncompatibleCall) -> None:
+        reason = f"this worker's task {delivery.kind!r} cannot take the call: {error._summary}"
+        self._wait_for_deploy(delivery, str(error), reason=reason)
+
+    def _wait_for_deploy(self, delivery: Delivery, problem: str, *, reason: str) -> None:
+        """Logs `problem` and raises a snooze with `reason`, unless the job has waited long enough."""
         message = delivery._wire.message
         delay = max(seconds(message.delay), self._queue_delay)
         due_at = max(delivery.published_at.timestamp() + delay, message.deliver_at.seconds)
@@ -77,7 +81,7 @@ class Runner:
         if waited > DEPLOY_WAIT:
             return
         self._log_waiting(delivery, f"{problem}; such jobs wait up to an hour for a worker that can run them")
-        raise put_back(delivery, min(max(waited / 10, SNOOZE_MIN), SNOOZE_MAX))
+        raise put_back(delivery, min(max(waited / 10, SNOOZE_MIN), SNOOZE_MAX), reason)
 
     def _log_waiting(self, delivery: Delivery, line: str) -> None:
         """Logs at most once a minute for each kind."""
@@ -91,10 +95,10 @@ class Runner:
         self._log.error(f"{delivery.queue}: {line}")
 
 
-def put_back(delivery: Delivery, delay: float) -> Snooze:
-    """The exception for a job that has not started."""
+def put_back(delivery: Delivery, delay: float, reason: str = "") -> Snooze:
+    """The exception for a job that has not started. Only a job that waits for another worker has a `reason`."""
     delivery._delivery._started_at = None
-    return Snooze(delay)
+    return Unhandled(delay, reason) if reason else Snooze(delay)
 
 
 def exhausted(task: Definition, delivery: Delivery) -> Failure | None:
@@ -187,7 +191,7 @@ class ThreadRunner(Runner):
         outcome = exhausted(task, delivery) or self._run(task, delivery, job)
         if isinstance(outcome, Failure):
             if isinstance(outcome.error, IncompatibleCall):
-                self._wait_for_deploy(delivery, str(outcome.error))
+                self._wait_for_compatible_task(delivery, outcome.error)
             raise self._fail(task, delivery, job, outcome)
         return outcome
 

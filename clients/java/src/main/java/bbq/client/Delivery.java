@@ -395,10 +395,13 @@ public final class Delivery {
     isTimedOut = timedOut;
   }
 
-  /** Returns the snooze for a job that a router cannot start yet. */
-  Snooze putBack(Duration delay) {
+  /**
+   * Returns the snooze for a job that a router cannot start yet. {@code unhandledReason} is empty
+   * unless the job waits for another worker.
+   */
+  Snooze putBack(Duration delay, String unhandledReason) {
     isPutBack = true;
-    return new Snooze(delay);
+    return new Snooze(delay, unhandledReason);
   }
 
   boolean isPutBack() {

@@ -11,6 +11,7 @@ import tools.jackson.core.JacksonException;
 import tools.jackson.core.JsonParser;
 import tools.jackson.core.JsonToken;
 import tools.jackson.databind.ObjectReader;
+import tools.jackson.databind.exc.UnrecognizedPropertyException;
 import tools.jackson.databind.node.StringNode;
 
 /**
@@ -32,6 +33,20 @@ final class KindCodec<T> {
 
     IncompatibleCall(String problem) {
       super(problem);
+    }
+
+    IncompatibleCall(JacksonException mismatch) {
+      super(mismatch.getOriginalMessage(), mismatch);
+    }
+
+    /** Describes the problem without the job's values, which Jackson's messages quote. */
+    String summary() {
+      return switch (getCause()) {
+        case null -> getMessage();
+        case UnrecognizedPropertyException unknown ->
+            "unknown field \"" + unknown.getPropertyName() + "\"";
+        default -> "the arguments do not fit; see the worker's log";
+      };
     }
   }
 
@@ -90,7 +105,7 @@ final class KindCodec<T> {
       }
       return type == Void.class ? null : argument;
     } catch (JacksonException mismatch) {
-      throw new IncompatibleCall(mismatch.getOriginalMessage());
+      throw new IncompatibleCall(mismatch);
     }
   }
 

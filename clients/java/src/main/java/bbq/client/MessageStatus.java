@@ -123,8 +123,8 @@ public final class MessageStatus {
   }
 
   /**
-   * Returns why the latest failed attempt failed, or why the message is dead. Empty if none has
-   * failed.
+   * Returns why the latest failed attempt failed, why the message is dead, or why the message waits
+   * for another worker. Otherwise empty.
    */
   public String lastError() {
     return wire.getLastError();

@@ -12,7 +12,9 @@ import java.util.stream.Stream;
  * @param delay the time before the next delivery, clamped to the range from 0 to 30 days; null
  *     means the queue's backoff
  * @param deadLetter whether to dead-letter the messages instead of retrying them
- * @param reason kept as the messages' last failure, and with their dead letters; truncated to 1 KiB
+ * @param reason kept as the messages' last failure, and with their dead letters; truncated to 1
+ *     KiB. With {@code snooze}, a reason says that this worker cannot run the messages and another
+ *     may
  * @param unstarted whether processing never began, so that the attempt does not count and the
  *     messages are ready immediately
  * @param snooze whether the messages have not failed but are postponed, so that the attempt does
@@ -97,7 +99,7 @@ public record Nack(
   static Nack forFailure(Throwable failure) {
     for (Throwable cause : Failures.chain(failure)) {
       if (cause instanceof Snooze later) {
-        return snooze(later.delay());
+        return new Nack(later.delay(), false, later.unhandledReason(), false, true);
       } else if (cause instanceof Permanent) {
         return toDeadLetters(Failures.report(failure));
       } else if (cause instanceof RetryAfter retry) {

@@ -200,10 +200,8 @@ public final class Router implements Handler {
     }
     Route<?> route = routes.get(job.kind());
     if (route == null) {
-      throw otherVersion(
-          job,
-          "this worker has no handler for the kind \"" + job.kind() + "\"",
-          "add one with Router.on");
+      String problem = "this worker has no handler for the kind \"" + job.kind() + "\"";
+      throw otherVersion(job, problem, problem, "add one with Router.on");
     }
     run(route, job);
   }
@@ -216,9 +214,11 @@ public final class Router implements Handler {
     try {
       argument = kind.codec().decode(job.body());
     } catch (IncompatibleCall incompatible) {
+      String misfit = kind + " of this worker cannot take the call: ";
       throw otherVersion(
           job,
-          kind + " of this worker cannot take the call: " + incompatible.getMessage(),
+          misfit + incompatible.summary(),
+          misfit + incompatible.getMessage(),
           "deploy a worker whose kind takes it");
     }
     if (attempt.hasCrashedForGood()) {
@@ -231,7 +231,7 @@ public final class Router implements Handler {
           job,
           job.label()
               + " waits for an earlier attempt that still runs; restart the worker if that hangs");
-      throw job.putBack(PREDECESSOR_SNOOZE);
+      throw job.putBack(PREDECESSOR_SNOOZE, "");
     }
     try {
       attempt.run(argument);
@@ -240,8 +240,13 @@ public final class Router implements Handler {
     }
   }
 
-  /** Returns a snooze, or an ordinary failure once the job has waited long enough. */
-  private RuntimeException otherVersion(Delivery job, String problem, String remedy) {
+  /**
+   * Returns a snooze with {@code reason}, or an ordinary failure once the job has waited long
+   * enough. The server groups jobs by their reason, so only {@code problem} may quote the job's
+   * values.
+   */
+  private RuntimeException otherVersion(
+      Delivery job, String reason, String problem, String remedy) {
     Duration waited = Duration.between(dueAt(job), Instant.now());
     if (waited.compareTo(OTHER_VERSION_WAIT) > 0) {
       return new IllegalStateException(problem + "; " + remedy);
@@ -254,7 +259,7 @@ public final class Router implements Handler {
             + "; such jobs wait up to an hour for a worker that can run them");
     long seconds =
         Math.min(Math.max(waited.toSeconds() / 10, SNOOZE_SECONDS_MIN), SNOOZE_SECONDS_MAX);
-    return job.putBack(Duration.ofSeconds(seconds));
+    return job.putBack(Duration.ofSeconds(seconds), reason);
   }
 
   /** Logs at most once a minute for each kind. */

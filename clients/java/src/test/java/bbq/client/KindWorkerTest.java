@@ -8,6 +8,7 @@ import static bbq.client.Fixtures.profileWith;
 import static bbq.client.Fixtures.until;
 import static bbq.v1.Permission.PERMISSION_CONSUME;
 import static bbq.v1.Permission.PERMISSION_PUBLISH;
+import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
@@ -354,6 +355,38 @@ class KindWorkerTest {
   }
 
   @Test
+  void onlyASnoozeForAnotherWorkerHasAReason() throws Exception {
+    admin().ensureQueue(queue);
+    work(client, new Router().on(welcome, (job, seven) -> new Snooze(HOUR)), new WorkOptions());
+    String misfit = welcome + " of this worker cannot take the call: ";
+    assertEquals("this worker has no handler for the kind \"newer\"", reasonOfSnooze("newer", ""));
+    assertEquals(
+        misfit + "unknown field \"coupon\"",
+        reasonOfSnooze("welcome", "{\"args\":[{\"coupon\":\"secret\"}]}"));
+    assertEquals(
+        misfit + "the arguments do not fit; see the worker's log",
+        reasonOfSnooze("welcome", "{\"args\":[\"secret\"]}"));
+    assertEquals(
+        misfit + "the call has 2 arguments, and a kind takes one",
+        reasonOfSnooze("welcome", "{\"args\":[1,2]}"));
+    assertEquals("", reasonOfSnooze("welcome", new String(welcome.message(SEVEN).body(), UTF_8)));
+  }
+
+  private String reasonOfSnooze(String kind, String body) throws Exception {
+    String id = UUID.randomUUID().toString();
+    client.publish(queue, Message.of(body).kind(kind).id(id));
+    return statusOnceSnoozed(id).lastError();
+  }
+
+  private MessageStatus statusOnceSnoozed(String id) {
+    return client
+        .watchMessage(queue, id)
+        .filter(status -> status.state() == State.SCHEDULED)
+        .findFirst()
+        .orElseThrow();
+  }
+
+  @Test
   void theEndOfTheGracePeriodIsNotAFailure() throws Exception {
     CountDownLatch started = new CountDownLatch(1);
     welcome.enqueue(client, SEVEN, job -> job.id("a"));
@@ -409,6 +442,7 @@ class KindWorkerTest {
     until(
         "the retry is put back",
         () -> logger.lines.stream().anyMatch(line -> line.contains("an earlier attempt")));
+    assertTrue(statusOnceSnoozed("a").lastError().contains("JobTimeoutException"));
     assertEquals(1, runs.get());
     mayReturn.complete(null);
     assertEquals(State.SUCCEEDED, outcome().state());

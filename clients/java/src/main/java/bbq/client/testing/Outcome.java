@@ -8,7 +8,8 @@ import java.util.List;
  * How a {@link TestDelivery} was settled.
  *
  * @param kind the first settlement, which is the only one that counts
- * @param reason the reason of a nack or dead letter; otherwise empty
+ * @param reason the reason of a nack, a dead letter, or a router's snooze for another worker;
+ *     otherwise empty
  * @param delay the delay of a nack or snooze; null means the queue's backoff, or that there is none
  * @param published the messages that were published together with the ack
  * @param failure what the handler, inside its middleware, has thrown; null if nothing
