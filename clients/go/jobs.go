@@ -96,6 +96,11 @@ type MessageStatus struct {
 	// LastError is why the latest failed attempt failed, why the message is dead, or why the message waits for
 	// another worker.
 	LastError string
+	// EarlierErrors has the errors before LastError, oldest first: the first error and the latest three. It is empty
+	// once the message has finished, unless the message is a dead letter.
+	EarlierErrors []EarlierError
+	// Pause is nil unless a pause of the message's kind or fairness key keeps the message from being delivered.
+	Pause *Pause
 	// Progress is the running attempt's latest. A restart or a change of leader clears it.
 	Progress []byte
 	// Result is that of a message that has succeeded; see [Delivery.SetResult].
@@ -108,11 +113,27 @@ type MessageStatus struct {
 	DropReason DropReason
 }
 
+// EarlierError is a failed attempt before a message's last failure. Of equal errors in a row, only the first is kept.
+type EarlierError struct {
+	// Error is the first line of the error, cut to 200 bytes.
+	Error    string
+	FailedAt time.Time
+}
+
+// Pause is an operator's pause of one kind or one fairness key.
+type Pause struct {
+	// Kind or FairnessKey says what is paused. The other field is empty.
+	Kind, FairnessKey string
+	PausedAt          time.Time
+	// PausedUntil is zero if the pause lasts until a resume.
+	PausedUntil time.Time
+}
+
 // Finished reports whether the state is final. Only a redrive, or a new message with the ID, changes it then.
 func (s MessageStatus) Finished() bool { return s.State >= StateSucceeded }
 
 func toStatus(wire *bbqv1.MessageStatus) MessageStatus {
-	return MessageStatus{
+	status := MessageStatus{
 		ID:              wire.GetId(),
 		Kind:            wire.GetKind(),
 		State:           JobState(wire.GetState()),
@@ -129,6 +150,15 @@ func toStatus(wire *bbqv1.MessageStatus) MessageStatus {
 		CancelRequested: wire.GetCancelRequested(),
 		DropReason:      DropReason(wire.GetDropReason()),
 	}
+	for _, earlier := range wire.GetEarlierErrors() {
+		status.EarlierErrors = append(status.EarlierErrors,
+			EarlierError{Error: earlier.GetError(), FailedAt: fromTimestamp(earlier.GetFailedAt())})
+	}
+	if pause := wire.GetPause(); pause != nil {
+		status.Pause = &Pause{Kind: pause.GetKind(), FairnessKey: pause.GetFairnessKey(),
+			PausedAt: fromTimestamp(pause.GetPausedAt()), PausedUntil: fromTimestamp(pause.GetPausedUntil())}
+	}
+	return status
 }
 
 // GetMessage returns the status of the newest message with this ID. If there is none, its error wraps

@@ -57,6 +57,26 @@ func TestAWaitingMessageIsKeptReplacedAndCancelledByItsID(t *testing.T) {
 	}
 }
 
+func TestAStatusHasTheEarlierErrorsAndThePause(t *testing.T) {
+	ctx, client := t.Context(), direct(t)
+	queue := newQueue(t, client)
+	must(client.Publish(ctx, queue, Message{ID: "a", Kind: "mail"}))
+	for _, reason := range []Reason{"refused", "busy"} {
+		check(must(client.Receive(ctx, queue, 1, 20*time.Second))[0].Nack(ctx, Delay(0), reason))
+	}
+	status := must(client.GetMessage(ctx, queue, "a"))
+	is(t, "the number of earlier errors", len(status.EarlierErrors), 1)
+	is(t, "the errors", [2]string{status.EarlierErrors[0].Error, status.LastError}, [2]string{"refused", "busy"})
+	is(t, "the time is missing", status.EarlierErrors[0].FailedAt.IsZero(), false)
+	is(t, "no pause", status.Pause, nil)
+
+	must(client.Admin.UpdateHold(ctx,
+		&bbqv1.UpdateHoldRequest{Queue: queue, Kind: "mail", Paused: new(true), PauseDuration: duration(time.Hour)}))
+	pause := must(client.GetMessage(ctx, queue, "a")).Pause
+	is(t, "what is paused", [2]string{pause.Kind, pause.FairnessKey}, [2]string{"mail", ""})
+	is(t, "the length", pause.PausedUntil.Sub(pause.PausedAt), time.Hour)
+}
+
 func TestTheKindOutlivesTheMessageWhichCanBeInspectedUntilItsAck(t *testing.T) {
 	ctx, client := t.Context(), direct(t)
 	queue := newQueue(t, client)

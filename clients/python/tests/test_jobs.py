@@ -59,6 +59,24 @@ class Publishing(JobTest):
         assert details.message is not None
         self.assertEqual((details.message.body, details.message.kind), (b"a", "mail"))
 
+    async def test_a_status_has_the_earlier_errors_and_the_pause(self) -> None:
+        await self.publish("a", kind="mail")
+        for reason in ("refused", "busy"):
+            (job,) = await self.client.receive(self.queue, wait=TIMEOUT)
+            await job.nack(delay=0, reason=reason)
+        status = await self.client.get_message(self.queue, "a")
+        (first,) = status.earlier_errors
+        self.assertEqual((first.error, status.last_error, status.pause), ("refused", "busy", None))
+        self.assertIsNotNone(first.failed_at)
+
+        request = proto.UpdateHoldRequest(queue=self.queue, kind="mail", paused=True)
+        request.pause_duration.FromSeconds(3600)
+        await self.client.call(request)
+        pause = (await self.client.get_message(self.queue, "a")).pause
+        assert pause is not None and pause.paused_at is not None
+        self.assertEqual((pause.kind, pause.fairness_key), ("mail", ""))
+        self.assertEqual(pause.paused_until, pause.paused_at + timedelta(hours=1))
+
     async def test_failures_are_selected_by_kind(self) -> None:
         await self.publish("a", kind="mail")
         (job,) = await self.client.receive(self.queue, wait=TIMEOUT)

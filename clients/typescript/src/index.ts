@@ -27,9 +27,11 @@ export type { Handler, Middleware } from "./handlers.js";
 export type {
   Cancellation,
   DropReason,
+  EarlierError,
   JobState,
   MessageDetails,
   MessageStatus,
+  Pause,
   WaitOptions,
 } from "./jobs.js";
 export { json } from "./json.js";

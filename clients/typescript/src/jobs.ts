@@ -49,6 +49,24 @@ export type JobState =
 /** Why a message is `dropped`. `unknown` is a reason that a newer server has added. */
 export type DropReason = "purged" | "deleted" | "moved" | "overflow" | "unknown";
 
+/** A failed attempt before a message's last failure. Of equal errors in a row, only the first is kept. */
+export interface EarlierError {
+  /** The first line of the error, cut to 200 bytes. */
+  readonly error: string;
+  readonly failedAt: Date | undefined;
+}
+
+/** An operator's pause of one kind or one fairness key. */
+export interface Pause {
+  /** The paused kind; empty if a key is paused. */
+  readonly kind: string;
+  /** The paused key; empty if a kind is paused. */
+  readonly fairnessKey: string;
+  readonly pausedAt: Date | undefined;
+  /** Undefined if the pause lasts until a resume. */
+  readonly pausedUntil: Date | undefined;
+}
+
 /** The state of a message with an id or, once it has finished, its outcome. Times are the server's. */
 export class MessageStatus {
   readonly id: string;
@@ -69,6 +87,13 @@ export class MessageStatus {
   readonly attempts: number;
   /** Why the latest failed attempt failed, or why the message is dead or waits for another worker. */
   readonly lastError: string;
+  /**
+   * The errors before `lastError`, oldest first: the first error and the latest three. Empty once the message
+   * has finished, unless the message is a dead letter.
+   */
+  readonly earlierErrors: readonly EarlierError[];
+  /** Set while a pause of the message's kind or fairness key keeps the message from being delivered. */
+  readonly pause: Pause | undefined;
   /** The running attempt's latest progress; empty if none. A restart or a change of leader clears it. */
   readonly progress: Uint8Array;
   /** The result of a message that has succeeded; empty if none. */
@@ -94,6 +119,16 @@ export class MessageStatus {
     this.finishedAt = date(wire.finishedAt);
     this.attempts = wire.attempts;
     this.lastError = wire.lastError;
+    this.earlierErrors = wire.earlierErrors.map(({ error, failedAt }) => ({
+      error,
+      failedAt: date(failedAt),
+    }));
+    this.pause = wire.pause && {
+      kind: wire.pause.kind,
+      fairnessKey: wire.pause.fairnessKey,
+      pausedAt: date(wire.pause.pausedAt),
+      pausedUntil: date(wire.pause.pausedUntil),
+    };
     this.progress = wire.progress;
     this.result = wire.result;
     this.resultDropped = wire.resultDropped;

@@ -20,6 +20,23 @@ function publishIds(client: Client, queue: string, ids: string[]) {
   return client.publishAll(queue, messages);
 }
 
+test("a status has the earlier errors and the pause", TIMEOUT, async (context) => {
+  const { client, queue } = await setUp(context);
+  await client.publish(queue, { body: "", id: "a", kind: "mail" });
+  for (const reason of ["refused", "busy"]) {
+    const [job] = await client.receive(queue, { waitMs: 20_000 });
+    await job!.nack({ delayMs: 0, reason });
+  }
+  const status = await client.getMessage(queue, "a");
+  const errors = status.earlierErrors.map(({ error }) => error);
+  assert.deepEqual([errors, status.lastError, status.pause], [["refused"], "busy", undefined]);
+  assert(status.earlierErrors[0]!.failedAt instanceof Date);
+
+  await client.admin.updateHold({ queue, kind: "mail", paused: true, pauseDuration: { seconds: 3_600n } });
+  const { kind, fairnessKey, pausedAt, pausedUntil } = (await client.getMessage(queue, "a")).pause!;
+  assert.deepEqual([kind, fairnessKey, Number(pausedUntil) - Number(pausedAt)], ["mail", "", HOUR_MS]);
+});
+
 test("a waiting message is kept, replaced and cancelled by its id", TIMEOUT, async (context) => {
   const { client, queue } = await setUp(context);
   const deliverAt = new Date(Date.now() + 400 * 24 * HOUR_MS);

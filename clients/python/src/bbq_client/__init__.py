@@ -13,7 +13,7 @@ from .client import DEADLINE, AsyncClient
 from .delivery import AsyncDelivery, Delivery
 from .errors import *  # noqa: F403
 from .errors import __all__ as _errors
-from .jobs import Cancellation, DropReason, JobState, MessageDetails, MessageStatus
+from .jobs import Cancellation, DropReason, EarlierError, JobState, MessageDetails, MessageStatus, Pause
 from .message import Message, Nack, Published, Routes
 from .profile import Profile
 from .publisher import AsyncPublisher
@@ -32,6 +32,7 @@ __all__ = [
     "Client",
     "Delivery",
     "DropReason",
+    "EarlierError",
     "Handler",
     "Job",
     "JobContext",
@@ -42,6 +43,7 @@ __all__ = [
     "MessageStatus",
     "Middleware",
     "Nack",
+    "Pause",
     "Profile",
     "Published",
     "Publisher",

@@ -47,6 +47,34 @@ CancelResult = Literal["cancelled", "requested", "too_late", "unknown"]
 
 
 @dataclass(frozen=True, slots=True)
+class EarlierError:
+    """A failed attempt before a message's last failure. Of equal errors in a row, only the first is kept.
+
+    Attributes:
+        error: The first line of the error, cut to 200 bytes.
+    """
+
+    error: str
+    failed_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class Pause:
+    """An operator's pause of one kind or one fairness key.
+
+    Attributes:
+        kind: The paused kind. Empty if a key is paused.
+        fairness_key: The paused key. Empty if a kind is paused.
+        paused_until: None if the pause lasts until a resume.
+    """
+
+    kind: str
+    fairness_key: str
+    paused_at: datetime | None
+    paused_until: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
 class MessageStatus:
     """The state of a message with an id or, once it has finished, its outcome. Times are in UTC.
 
@@ -65,6 +93,9 @@ class MessageStatus:
         result_dropped: Whether a result was not kept: it exceeded 16 KiB, or the server had no room.
         cancel_requested: Whether the message is running, and its worker has been asked to stop.
         drop_reason: Why the message is "dropped". None in every other state.
+        earlier_errors: The errors before `last_error`, oldest first: the first error and the latest three.
+            Empty once the message has finished, unless the message is a dead letter.
+        pause: Set while a pause of the message's kind or fairness key keeps the message from being delivered.
     """
 
     id: str
@@ -83,6 +114,8 @@ class MessageStatus:
     result_dropped: bool
     cancel_requested: bool
     drop_reason: DropReason | None
+    earlier_errors: tuple[EarlierError, ...] = ()
+    pause: Pause | None = None
 
     @overload
     def result_json(self, kind: type[Value]) -> Value: ...
@@ -126,20 +159,25 @@ class MessageDetails:
     dead_letter_sequence: int
 
 
-def status_of(wire: proto.MessageStatus) -> MessageStatus:
-    def time(name: Any) -> datetime | None:
-        return getattr(wire, name).ToDatetime(timezone.utc) if wire.HasField(name) else None
+def _time(wire: proto.MessageStatus | proto.EarlierError | proto.Pause, name: Any) -> datetime | None:
+    return getattr(wire, name).ToDatetime(timezone.utc) if wire.HasField(name) else None
 
+
+def _pause_of(wire: proto.Pause) -> Pause:
+    return Pause(wire.kind, wire.fairness_key, _time(wire, "paused_at"), _time(wire, "paused_until"))
+
+
+def status_of(wire: proto.MessageStatus) -> MessageStatus:
     return MessageStatus(
         id=wire.id,
         kind=wire.kind,
         state=cast(JobState, _name(proto.JobState, wire.state)),
         finished=_is_finished(wire),
         sequence=wire.sequence,
-        published_at=time("published_at"),
-        ready_at=time("ready_at"),
-        started_at=time("started_at"),
-        finished_at=time("finished_at"),
+        published_at=_time(wire, "published_at"),
+        ready_at=_time(wire, "ready_at"),
+        started_at=_time(wire, "started_at"),
+        finished_at=_time(wire, "finished_at"),
         attempts=wire.attempts,
         last_error=wire.last_error,
         progress=wire.progress,
@@ -147,6 +185,10 @@ def status_of(wire: proto.MessageStatus) -> MessageStatus:
         result_dropped=wire.result_dropped,
         cancel_requested=wire.cancel_requested,
         drop_reason=cast(DropReason, _name(proto.DropReason, wire.drop_reason)) if wire.drop_reason else None,
+        earlier_errors=tuple(
+            EarlierError(each.error, _time(each, "failed_at")) for each in wire.earlier_errors
+        ),
+        pause=_pause_of(wire.pause) if wire.HasField("pause") else None,
     )
 
 

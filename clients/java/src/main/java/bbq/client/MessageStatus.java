@@ -4,6 +4,7 @@ import bbq.v1.JobState;
 import com.google.protobuf.ByteString;
 import java.lang.reflect.Type;
 import java.time.Instant;
+import java.util.List;
 import java.util.Optional;
 import tools.jackson.core.type.TypeReference;
 
@@ -51,6 +52,26 @@ public final class MessageStatus {
     /** A reason that is newer than this client. */
     UNKNOWN
   }
+
+  /**
+   * A failed attempt before a message's last failure. Of equal errors in a row, only the first is
+   * kept.
+   *
+   * @param error the first line of the error, cut to 200 bytes
+   * @param failedAt when the attempt failed
+   */
+  public record EarlierError(String error, Instant failedAt) {}
+
+  /**
+   * An operator's pause of one kind or one fairness key.
+   *
+   * @param kind the paused kind; empty if a key is paused
+   * @param fairnessKey the paused key; empty if a kind is paused
+   * @param pausedAt when the pause began
+   * @param pausedUntil when the pause ends; empty if the pause lasts until a resume
+   */
+  public record Pause(
+      String kind, String fairnessKey, Instant pausedAt, Optional<Instant> pausedUntil) {}
 
   private final bbq.v1.MessageStatus wire;
 
@@ -128,6 +149,34 @@ public final class MessageStatus {
    */
   public String lastError() {
     return wire.getLastError();
+  }
+
+  /**
+   * Returns the errors before {@link #lastError}, oldest first: the first error and the latest
+   * three. Empty once the message has finished, unless the message is a dead letter.
+   */
+  public List<EarlierError> earlierErrors() {
+    return wire.getEarlierErrorsList().stream()
+        .map(earlier -> new EarlierError(earlier.getError(), Times.instant(earlier.getFailedAt())))
+        .toList();
+  }
+
+  /**
+   * Returns the pause of the message's kind or fairness key, while that pause keeps the message
+   * from being delivered.
+   */
+  public Optional<Pause> pause() {
+    if (!wire.hasPause()) {
+      return Optional.empty();
+    }
+    bbq.v1.Pause pause = wire.getPause();
+    Optional<Instant> until =
+        pause.hasPausedUntil()
+            ? Optional.of(Times.instant(pause.getPausedUntil()))
+            : Optional.empty();
+    return Optional.of(
+        new Pause(
+            pause.getKind(), pause.getFairnessKey(), Times.instant(pause.getPausedAt()), until));
   }
 
   /**

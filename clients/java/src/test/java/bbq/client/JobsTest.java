@@ -21,6 +21,7 @@ import bbq.v1.GetMessageResponse;
 import bbq.v1.HeartbeatRequest;
 import bbq.v1.HeartbeatResponse;
 import bbq.v1.JobState;
+import bbq.v1.UpdateHoldRequest;
 import io.grpc.Status;
 import java.time.Duration;
 import java.time.Instant;
@@ -70,6 +71,32 @@ class JobsTest {
     client.close();
     relay.close();
     LOGGER.setFilter(null);
+  }
+
+  @Test
+  void aStatusHasTheEarlierErrorsAndThePause() throws Exception {
+    client.publish(queue, Message.of("").id("a").kind("mail"));
+    for (String reason : List.of("refused", "busy")) {
+      Delivery job = client.receive(queue, 1, Duration.ofSeconds(20)).getFirst();
+      job.nack(new Nack(Duration.ZERO, false, reason, false, false));
+    }
+    MessageStatus status = client.getMessage(queue, "a");
+    MessageStatus.EarlierError first = status.earlierErrors().getFirst();
+    assertEquals(List.of("refused", "busy"), List.of(first.error(), status.lastError()));
+    assertTrue(first.failedAt().isAfter(Instant.EPOCH));
+    assertEquals(Optional.empty(), status.pause());
+
+    UpdateHoldRequest request =
+        UpdateHoldRequest.newBuilder()
+            .setQueue(queue)
+            .setKind("mail")
+            .setPaused(true)
+            .setPauseDuration(Times.wire(Duration.ofHours(1)))
+            .build();
+    admin().admin(stub -> stub.updateHold(request));
+    MessageStatus.Pause pause = client.getMessage(queue, "a").pause().orElseThrow();
+    assertEquals(List.of("mail", ""), List.of(pause.kind(), pause.fairnessKey()));
+    assertEquals(Optional.of(pause.pausedAt().plus(Duration.ofHours(1))), pause.pausedUntil());
   }
 
   @Test
