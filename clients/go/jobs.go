@@ -163,7 +163,7 @@ func toStatus(wire *bbqv1.MessageStatus) MessageStatus {
 
 // GetMessage returns the status of the newest message with this ID. If there is none, its error wraps
 // [ErrMessageNotFound]. The token name that published the message needs the permission publish, and any other
-// needs manage.
+// needs read.
 func (c *Client) GetMessage(ctx context.Context, queue, id string) (MessageStatus, error) {
 	response, err := c.Queues.GetMessage(ctx, &bbqv1.GetMessageRequest{Queue: queue, Id: id})
 	return toStatus(response.GetStatus()), err
@@ -319,7 +319,7 @@ type Cancellation struct {
 }
 
 // CancelMessage removes a waiting message, or asks the worker of a running one to stop. Its errors are those
-// of [Client.GetMessage].
+// of [Client.GetMessage], but a token name that did not publish the message needs the permission manage.
 func (c *Client) CancelMessage(ctx context.Context, queue, id string) (Cancellation, error) {
 	response, err := c.Queues.CancelMessage(ctx, &bbqv1.CancelMessageRequest{Queue: queue, Id: id})
 	return Cancellation{CancelResult(response.GetResult()), toStatus(response.GetStatus())}, err

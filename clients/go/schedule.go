@@ -131,7 +131,7 @@ func (c *Client) GetSchedule(ctx context.Context, name string) (Schedule, error)
 	return toSchedule(response.GetSchedule()), err
 }
 
-// ListSchedules returns the schedules of a queue, ordered by name; for "", all that the token may manage.
+// ListSchedules returns the schedules of a queue, ordered by name; for "", all that the token may read.
 func (c *Client) ListSchedules(ctx context.Context, queue string) ([]Schedule, error) {
 	var schedules []Schedule
 	for token := ""; ; {

@@ -304,7 +304,7 @@ export class Client implements AsyncDisposable {
 
   /**
    * The status of the newest message with this `id`. Throws a `MessageNotFoundError` if there is none. The
-   * token name that published the message needs the permission `publish`, and any other `manage`.
+   * token name that published the message needs the permission `publish`, and any other `read`.
    */
   getMessage(queue: string, id: string): Promise<MessageStatus> {
     return withCallerStack(jobs.getMessage(this.stub, { queue, id }));
@@ -331,7 +331,10 @@ export class Client implements AsyncDisposable {
     return jobs.follow(this.stub, { queue, id }, "change", options);
   }
 
-  /** Removes a waiting message, or asks the worker of a running one to stop. Throws like `getMessage`. */
+  /**
+   * Removes a waiting message, or asks the worker of a running one to stop. Throws like `getMessage`, but a
+   * token name that did not publish the message needs `manage`.
+   */
   cancelMessage(queue: string, id: string): Promise<Cancellation> {
     return withCallerStack(jobs.cancelMessage(this.stub, { queue, id }));
   }
@@ -404,7 +407,7 @@ export class Client implements AsyncDisposable {
     return (await this.admin.getSchedule({ name })).schedule!;
   }
 
-  /** The schedules of `queue`, by default all that the caller may manage, ordered by name. */
+  /** The schedules of `queue`, by default all that the caller may read, ordered by name. */
   async listSchedules(queue = ""): Promise<Schedule[]> {
     const pages = await allPages((pageToken) => this.admin.listSchedules({ queue, pageToken }));
     return pages.flatMap((page) => page.schedules);

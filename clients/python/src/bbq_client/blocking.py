@@ -377,7 +377,7 @@ class Client:
         return self._run(self._client.get_schedule(name))
 
     def list_schedules(self, queue: str = "") -> list[proto.Schedule]:
-        """Returns the schedules of `queue`, by default all that the caller may manage, ordered by name."""
+        """Returns the schedules of `queue`, by default all that the caller may read, ordered by name."""
         return self._run(self._client.list_schedules(queue))
 
     def delete_schedule(self, name: str) -> None:

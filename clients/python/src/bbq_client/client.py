@@ -391,7 +391,7 @@ class AsyncClient:
         """Returns the status of the newest message with this id.
 
         Raises MessageNotFound if the id is unknown, or its outcome older than the `outcome_retention`. The
-        token name that published the message needs the grant `publish`, and any other `manage`.
+        token name that published the message needs the grant `publish`, and any other `read`.
         """
         return jobs.status_of((await self.call(proto.GetMessageRequest(queue=queue, id=id))).status)
 
@@ -420,7 +420,10 @@ class AsyncClient:
             yield status
 
     async def cancel_message(self, queue: str, id: str) -> Cancellation:
-        """Removes a waiting message, or asks the worker of a running one to stop. See `get_message`."""
+        """Removes a waiting message, or asks the worker of a running one to stop.
+
+        Raises like `get_message`, but a token name that did not publish the message needs `manage`.
+        """
         return jobs.cancellation_of(await self.call(proto.CancelMessageRequest(queue=queue, id=id)))
 
     async def list_outcomes(self, queue: str, *, limit: int = 100) -> list[MessageStatus]:
@@ -507,7 +510,7 @@ class AsyncClient:
         return response.schedule
 
     async def list_schedules(self, queue: str = "") -> list[proto.Schedule]:
-        """Returns the schedules of `queue`, by default all that the caller may manage, ordered by name."""
+        """Returns the schedules of `queue`, by default all that the caller may read, ordered by name."""
         pages = await self._all_pages(proto.ListSchedulesRequest(queue=queue))
         return [schedule for page in pages for schedule in page.schedules]
 

@@ -455,8 +455,7 @@ public final class Client implements AutoCloseable {
 
   /**
    * Returns the state or outcome of the newest message with this {@link Message#id(String) id}. The
-   * token name that published it needs the permission {@code publish}, and any other {@code
-   * manage}.
+   * token name that published it needs the permission {@code publish}, and any other {@code read}.
    *
    * @throws MessageNotFoundException if the id is unknown, or its outcome is no longer kept
    */
@@ -496,7 +495,8 @@ public final class Client implements AutoCloseable {
 
   /**
    * Removes the waiting message with this id, or asks the consumer of a running one to stop. Throws
-   * like {@link #getMessage}.
+   * like {@link #getMessage}, but a token name that did not publish the message needs {@code
+   * manage}.
    */
   public Cancellation cancelMessage(String queue, String id) {
     return messageCalls(queue, id).cancel();
@@ -504,7 +504,7 @@ public final class Client implements AutoCloseable {
 
   /**
    * Returns up to {@code max} outcomes of a queue's finished messages that have an id, newest
-   * first, without their results. Needs the permission {@code manage}.
+   * first, without their results. Needs the permission {@code read}.
    */
   public List<MessageStatus> listOutcomes(String queue, int max) {
     List<MessageStatus> outcomes = new ArrayList<>();
