@@ -31,6 +31,13 @@ func TestAKindsScheduleHasTheNameOfATasks(t *testing.T) {
 	is(t, "a long name", len(kindConfig{queue: "shop", name: strings.Repeat("x", 128)}.scheduleName()), 128)
 }
 
+func TestAKindsNameWithAColonCanNameASchedule(t *testing.T) {
+	client := direct(t)
+	spec := ScheduleSpec{Cron: "@yearly", Queue: newQueue(t, client)}
+	is(t, "the name", must(client.EnsureSchedule(t.Context(), "mail:send", spec)).Name, "mail:send")
+	check(client.DeleteSchedule(t.Context(), "mail:send"))
+}
+
 func TestAWorkerEnsuresItsSchedulesOnceTheServerIsBack(t *testing.T) {
 	ctx, logs, queue := bounded(t), logged(t), unusedQueue()
 	proxy, client := proxied(t)

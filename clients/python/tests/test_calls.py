@@ -154,6 +154,11 @@ class Calls(ServerTest):
         await self.client.ensure_queue(self.queue, rate_limit_per_key=None)
         self.assertFalse((await self.client.call(request)).queue.settings.HasField("rate_limit_per_key"))
 
+    async def test_a_kinds_name_with_a_colon_can_name_a_schedule(self) -> None:
+        schedule = await self.client.ensure_schedule("mail:send", cron="@yearly", queue=self.queue)
+        self.assertEqual(schedule.name, "mail:send")
+        await self.client.delete_schedule("mail:send")
+
     async def test_ensuring_a_schedule_resets_the_omitted_settings_and_keeps_its_pause(self) -> None:
         name = self.queue
         await self.client.ensure_schedule(

@@ -43,6 +43,12 @@ test("a rate for each key is set and removed", TIMEOUT, async (context) => {
   assert.equal(await stored(), undefined);
 });
 
+test("a kind's name with a colon can name a schedule", TIMEOUT, async (context) => {
+  const { client, queue } = await setUp(context);
+  assert.equal((await client.ensureSchedule("mail:send", { cron: "@yearly", queue })).name, "mail:send");
+  await client.deleteSchedule("mail:send");
+});
+
 test("ensuring a schedule resets the omitted settings, and keeps its pause", TIMEOUT, async (context) => {
   const { client, queue } = await setUp(context);
   await client.ensureSchedule("s", { cron: "0 3 * * *", queue, paused: true, timeZone: "Asia/Tokyo" });

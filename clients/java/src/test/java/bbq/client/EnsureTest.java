@@ -41,6 +41,13 @@ class EnsureTest {
   }
 
   @Test
+  void aKindsNameWithAColonCanNameASchedule() {
+    ScheduleSpec yearly = ScheduleSpec.of("@yearly", queue);
+    assertEquals("mail:send", admin().ensureSchedule("mail:send", yearly).getName());
+    admin().deleteSchedule("mail:send");
+  }
+
+  @Test
   void aRateForEachKeyIsSetAndRemoved() {
     String name = newQueue(new QueueSettings().rateLimitPerKey(5, Duration.ofMinutes(1), 2));
     bbq.v1.RateLimit rate = settingsOf(name).getRateLimitPerKey();
