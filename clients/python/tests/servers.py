@@ -9,6 +9,7 @@ import secrets
 import select
 import socket
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from socketserver import BaseRequestHandler, ThreadingTCPServer
@@ -34,6 +35,13 @@ def server() -> EphemeralServer:
     started = EphemeralServer()
     atexit.register(started.close)
     return started
+
+
+def until(holds: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
 
 
 async def next_delivery(subscription: AsyncSubscription) -> AsyncDelivery:

@@ -16,7 +16,7 @@ from bbq_client._log import Log
 from bbq_client.tasks._runner import ThreadRunner
 from bbq_client.testing import RecordingDelivery, run_handler
 from pydantic import BaseModel, Field, create_model
-from servers import server
+from servers import server, until
 
 Function = Callable[..., Any]
 
@@ -254,7 +254,9 @@ def test_workers_ensure_their_schedules_and_delete_others_only_on_request(
 
     old = {"report": "@weekly"}
     assert start(old) == {**new, **old, "": "@yearly"}
-    assert f"{queue}.cron.sync" in caplog.text and "by-hand" not in caplog.text
+    # The worker logs this warning in the background.
+    until(lambda: f"{queue}.cron.sync" in caplog.text)
+    assert "by-hand" not in caplog.text
     spec = client.get_schedule(f"{queue}.cron.report").spec
     assert (spec.paused, spec.missed) == (True, proto.MISSED_POLICY_SKIP)
     assert start(old, Tasks.sync_schedules) == {**old, "": "@yearly"}

@@ -7,8 +7,7 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
@@ -17,7 +16,7 @@ import pytest
 import task_app as app
 from bbq_client import CircuitBreaker, Job, JobFailed, Message, ResultLost, Task, proto
 from bbq_client.testing import EphemeralServer
-from servers import TIMEOUT, LatePort
+from servers import TIMEOUT, LatePort, until
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -25,13 +24,6 @@ Result = TypeVar("Result")
 MISFIT = "this worker's task {!r} cannot take the call: {}"
 MODES = {"threads": "--concurrency", "processes": "--processes"}
 in_both_modes = pytest.mark.parametrize("mode", MODES.values(), ids=list(MODES))
-
-
-def until(holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def has_ended(pid: int) -> bool:
