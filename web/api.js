@@ -60,7 +60,7 @@ export function logOut(reason = "") {
 const covers = (pattern = "", queue) =>
   pattern === "" || pattern === queue || (pattern.endsWith("*") && queue.startsWith(pattern.slice(0, -1)));
 
-/** Whether the token has a permission on a queue: `PUBLISH` or `MANAGE`. */
+/** Whether the token has a permission on a queue: `READ`, `PUBLISH` or `MANAGE`. */
 export function hasPermission(permission, queue) {
   const wanted = [permission, "MANAGE"].map((name) => `PERMISSION_${name}`);
   return (session.server?.grants ?? []).some(
@@ -73,6 +73,10 @@ export function hasPermission(permission, queue) {
 /** Whether the token may manage at least one queue. */
 export const managesAny = () =>
   (session.server?.grants ?? []).some(({ permission }) => /_(ADMIN|MANAGE)$/.test(permission));
+
+/** Whether the token may read at least one queue. */
+export const readsAny = () =>
+  managesAny() || (session.server?.grants ?? []).some(({ permission }) => permission === "PERMISSION_READ");
 
 /** Whether the server is reachable. Times are by the browser's clock. */
 export const connection = {

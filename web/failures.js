@@ -3,7 +3,7 @@
 // ListFailures reads the messages of one queue, so the view scans rarely, and a bounded number of queues.
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { hasPermission, managesAny } from "./api.js";
+import { hasPermission, readsAny } from "./api.js";
 import { age, count, since } from "./format.js";
 import { Listing } from "./listing.js";
 import { routes } from "./navigation.js";
@@ -28,7 +28,7 @@ export class FailuresView {
   });
 
   open() {
-    if (managesAny()) this.#groups.open();
+    if (readsAny()) this.#groups.open();
   }
 
   close() {
@@ -64,9 +64,11 @@ export class FailuresView {
   }
 
   template() {
-    if (!managesAny()) {
+    if (!readsAny()) {
       return html`<header class="bar"><h1>Failures</h1></header>
-        <p class="empty">Only a token with the manage permission on a queue can see its failures.</p>`;
+        <p class="empty">
+          Only a token with the read or manage permission on a queue can see its failures.
+        </p>`;
     }
     const { readAt } = this.#groups;
     return html`
@@ -112,7 +114,7 @@ async function candidates(signal) {
   const { queues } = catalog;
   const found = [];
   for (const queue of queues.values()) {
-    if (!queue.settings || !hasPermission("MANAGE", queue.name)) continue;
+    if (!queue.settings || !hasPermission("READ", queue.name)) continue;
     const failed =
       queue.stats.retrying + queue.stats.deadLetterPending + depthOf(deadLetterQueueOf(queue, queues));
     // The messages of a dead-letter queue are found through their source.

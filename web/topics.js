@@ -1,7 +1,7 @@
 // The topics view: all topics and their bindings, with a filter, and a test of where a message would go.
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { Poller, call, managesAny } from "./api.js";
+import { Poller, call, readsAny } from "./api.js";
 import { parseAttributes, plural } from "./format.js";
 import { routes } from "./navigation.js";
 import {
@@ -86,7 +86,7 @@ export class TopicsView {
         />
         <span class="gap"></span>
         ${
-          managesAny() && shown.length
+          readsAny() && shown.length
             ? html`<button type="button" @click=${() => testRouting(shown[0].topic)}>
                 Test a routing key
               </button>`

@@ -5,7 +5,7 @@
 // first busy workers that pass the filter.
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { call, managesAny } from "./api.js";
+import { call, readsAny } from "./api.js";
 import { age, count, plural, since, size } from "./format.js";
 import { Listing, loadPages } from "./listing.js";
 import { routes } from "./navigation.js";
@@ -66,7 +66,7 @@ export class WorkersView {
   }
 
   open() {
-    if (managesAny()) this.#workers.open();
+    if (readsAny()) this.#workers.open();
   }
 
   close() {
@@ -78,9 +78,9 @@ export class WorkersView {
   }
 
   template() {
-    if (!managesAny()) {
+    if (!readsAny()) {
       return html`<header class="bar"><h1>Workers</h1></header>
-        <p class="empty">Only a token with the manage permission on a queue can see its workers.</p>`;
+        <p class="empty">Only a token with the read or manage permission on a queue can see its workers.</p>`;
     }
     return html`
       <header class="bar">
@@ -91,7 +91,7 @@ export class WorkersView {
       ${scrollContainer(html`
         ${this.#workers.template()}
         <p class="hint">
-          These are the workers of the queues that you may manage. One that polls with Receive is listed only
+          These are the workers of the queues that you may read. One that polls with Receive is listed only
           while its call waits. Jobs are named for up to ${LEASE_CALLS_MAX} queues; filter to see those of
           others.
         </p>

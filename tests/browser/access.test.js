@@ -2,8 +2,19 @@
 
 import test from "node:test";
 import assert from "node:assert/strict";
-import { open, row, viewOpened, violations } from "./browser.js";
-import { TcpProxy, call, createQueue, deadLetter, loginFragment, publish, tokenFor } from "./server.js";
+import { button, open, row, viewOpened, violations } from "./browser.js";
+import {
+  DEAD_LETTER,
+  TcpProxy,
+  call,
+  createQueue,
+  deadLetter,
+  fail,
+  loginFragment,
+  publish,
+  subscribe,
+  tokenFor,
+} from "./server.js";
 
 test("a wrong token returns to the login with the server's error", async () => {
   const scenario = async (page) => {
@@ -51,6 +62,44 @@ test("a token without write permissions sees no buttons that change anything", a
     }
   };
   await open("/queues/looked-at", scenario, { as: await tokenFor("CONSUME") });
+});
+
+test("a token that may only read sees everything about a queue, and is offered no change", async (t) => {
+  const queue = "audited";
+  await createQueue(queue);
+  await fail(queue, "no mailbox", [{ body: "x", id: "dead-1", kind: "mail" }], DEAD_LETTER);
+  await fail(queue, "timeout", [{ body: "y", id: "late-1", kind: "mail" }]);
+  await call("AdminService/CreateSchedule", { name: "audit", spec: { cron: "@yearly", queue } });
+  t.after(await subscribe(queue, "auditor"));
+  const scenario = async (page) => {
+    const name = /^(Publish|Pause|Resume|Throttle|Remove|Delete|Retry|Promote|Edit|Cancel|Run|Add)|Change$/;
+    const check = async (text) => {
+      await page.getByRole("main").getByText(text).first().waitFor();
+      assert.deepEqual(await page.getByRole("button", { name }).allTextContents(), [], page.url());
+      assert.equal(await page.locator(".error").count(), 0, page.url());
+    };
+    const visit = async (path, text) => {
+      await page.evaluate((path) => (location.hash = path), path);
+      await viewOpened(page);
+      await check(text);
+    };
+    await button(page, "2").click();
+    await page.getByRole("region", { name: "Message" }).locator(".explanation").waitFor();
+    await check("Last failure");
+    await visit(`/queues/${queue}/failures`, "no mailbox");
+    await button(page, "no mailbox").click();
+    await check("dead-1");
+    await visit(`/queues/${queue}/jobs`, "dead-1");
+    await visit(`/queues/${queue}/consumers`, "auditor");
+    await visit(`/queues/${queue}/schedules`, "@yearly");
+    await visit(`/queues/${queue}/settings`, "max_attempts");
+    await visit(`/queues/${queue}/jobs/dead-1`, "The queue gave up");
+    await visit(`/queues/${queue}/jobs/late-1`, "The next attempt");
+    await visit("/failures", "no mailbox");
+    await visit("/workers", "auditor");
+    await visit("/schedules", "@yearly");
+  };
+  await open(`/queues/${queue}`, scenario, { as: await tokenFor("READ", queue) });
 });
 
 test("a lost connection is shown with the age of the data, and recovers", async () => {

@@ -23,7 +23,7 @@ export class Consumers {
   }
 
   open() {
-    if (!hasPermission("MANAGE", this.#queue)) return;
+    if (!hasPermission("READ", this.#queue)) return;
     const onError = (error) => ((this.#error = error.message), requestRender());
     this.#poller = new Poller(
       (signal) => this.#read(signal),
@@ -56,9 +56,9 @@ export class Consumers {
   }
 
   template({ leased }) {
-    if (!hasPermission("MANAGE", this.#queue)) {
+    if (!hasPermission("READ", this.#queue)) {
       return html`<p class="empty">
-        Only a token with the manage permission on a queue can see its workers.
+        Only a token with the read or manage permission on a queue can see its workers.
       </p>`;
     }
     const first = this.#hasMore ? `the first ${count(PAGE_SIZE)} of ${plural(leased, "message")}` : nothing;

@@ -105,8 +105,12 @@ export class Failures {
     this.#changed = () => (this.refresh(), changed());
   }
 
+  get #mayChange() {
+    return hasPermission("MANAGE", this.#queue);
+  }
+
   open() {
-    if (!hasPermission("MANAGE", this.#queue)) return;
+    if (!hasPermission("READ", this.#queue)) return;
     this.#isRequested = true;
     const { item, filter } = currentRoute();
     if (item) [this.#open, this.#filter] = [{ id: item }, filter];
@@ -133,7 +137,7 @@ export class Failures {
   }
 
   keys() {
-    if (!hasPermission("MANAGE", this.#queue)) return {};
+    if (!this.#mayChange) return {};
     const key = (description, run) => ({
       description,
       run: () => this.#focusedGroup && run(this.#focusedGroup),
@@ -219,15 +223,15 @@ export class Failures {
   }
 
   template() {
-    if (!hasPermission("MANAGE", this.#queue)) {
+    if (!hasPermission("READ", this.#queue)) {
       return html`<p class="empty">
-        Only a token with the manage permission on a queue can see its failures.
+        Only a token with the read or manage permission on a queue can see its failures.
       </p>`;
     }
     return html`
       <div class="bar">
         ${filterFields(this.#filter, (change) => this.#filterBy(change))}
-        ${this.#scan?.groups.length ? this.#buttons() : nothing}
+        ${this.#mayChange && this.#scan?.groups.length ? this.#buttons() : nothing}
         <span class="gap"></span>
         <span class="hint">
           ${this.#isRequested ? "Scanning…" : this.#scan ? `Scanned ${age(Date.now() - this.#scannedAt)} ago` : nothing}
@@ -305,13 +309,17 @@ export class Failures {
           <span class=${dead ? "alarm" : "dimmed"}>${count(dead)} dead</span>
           ${dimmed(latest ? `${age(since(latest))} ago` : "")}
         </span>
-        <span class="actions">
-          <button type="button" @click=${() => this.#retry(group)}>Retry</button>
-          <button type="button" @click=${() => this.#delete(group)}>Delete</button>
-        </span>
+        ${this.#mayChange ? this.#groupButtons(group) : nothing}
       </div>
       ${isOpen ? this.#examples(group, this.#open) : nothing}
     </li>`;
+  }
+
+  #groupButtons(group) {
+    return html`<span class="actions">
+      <button type="button" @click=${() => this.#retry(group)}>Retry</button>
+      <button type="button" @click=${() => this.#delete(group)}>Delete</button>
+    </span>`;
   }
 
   #examples(group, open) {
@@ -344,10 +352,7 @@ export class Failures {
   }
 
   #details(example, { error, consumerName, peer, failedAt }) {
-    const { queue, sequence, dead, retryAt, bodyPrefix = "" } = example;
-    const actions = new Actions(queue, this.#changed);
-    const one = { sequences: [sequence] };
-    const retry = dead ? () => actions.retry(one) : retryAt && (() => actions.promote(one));
+    const { queue, bodyPrefix = "" } = example;
     const isCut = atob(bodyPrefix).length >= BODY_PREFIX_BYTES;
     return html`<div class="failure-details">
       <pre class="trace" tabindex="0" aria-label="Error">${error || "no reason given"}</pre>
@@ -378,10 +383,18 @@ export class Failures {
           >${isCut ? "…" : nothing}
         </dd>
       </dl>
-      <div class="actions">
-        ${retry ? html`<button type="button" @click=${retry}>Retry this message</button>` : nothing}
-        <button type="button" @click=${() => actions.delete(one)}>Delete this message</button>
-      </div>
+      ${this.#mayChange ? this.#exampleButtons(example) : nothing}
+    </div>`;
+  }
+
+  #exampleButtons(example) {
+    const { queue, sequence, dead, retryAt } = example;
+    const actions = new Actions(queue, this.#changed);
+    const one = { sequences: [sequence] };
+    const retry = dead ? () => actions.retry(one) : retryAt && (() => actions.promote(one));
+    return html`<div class="actions">
+      ${retry ? html`<button type="button" @click=${retry}>Retry this message</button>` : nothing}
+      <button type="button" @click=${() => actions.delete(one)}>Delete this message</button>
     </div>`;
   }
 }

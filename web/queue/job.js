@@ -123,8 +123,8 @@ export class JobView {
     };
   }
 
-  /** A token that may read a job may also cancel it. */
   get #canCancel() {
+    if (!hasPermission("PUBLISH", this.name)) return false;
     return Boolean(this.#status) && !stateOf(this.#status).isFinal && !this.#status.cancelRequested;
   }
 
@@ -201,7 +201,7 @@ export class JobView {
       <div class="headline">
         <p><span role="status">${stateBadge(status)}</span> ${stateOf(status).describe(status)}</p>
         ${
-          hasFailed && hasPermission("MANAGE", this.name)
+          hasFailed && hasPermission("READ", this.name)
             ? html`<a class="button" href=${routes.queue(this.name, "failures")}>See the failures</a>`
             : nothing
         }

@@ -35,7 +35,7 @@ export class Jobs {
   }
 
   open() {
-    if (!hasPermission("MANAGE", this.#queue)) return;
+    if (!hasPermission("READ", this.#queue)) return;
     const onError = (error) => ((this.#error = error.message), requestRender());
     this.#poller = new Poller(
       (signal) => this.#read(signal),
@@ -113,7 +113,7 @@ export class Jobs {
         <button type="submit">Find</button>
       </form>
       <h2 class="bar">Recent outcomes</h2>
-      ${hasPermission("MANAGE", this.#queue) ? this.#filterBar() : nothing} ${this.#list()}
+      ${hasPermission("READ", this.#queue) ? this.#filterBar() : nothing} ${this.#list()}
     `;
   }
 
@@ -139,10 +139,10 @@ export class Jobs {
   }
 
   #list() {
-    if (!hasPermission("MANAGE", this.#queue)) {
+    if (!hasPermission("READ", this.#queue)) {
       return html`<p class="empty">
-        Only a token with the manage permission on a queue can see its jobs. With the publish permission, it
-        can find those that it has published.
+        Only a token with the read or manage permission on a queue can see its jobs. With the publish
+        permission, it can find those that it has published.
       </p>`;
     }
     if (this.#error) return errorMessage(this.#error);

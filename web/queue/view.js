@@ -328,7 +328,7 @@ export class QueueView {
   }
 
   #buttonTo(section) {
-    if (!section || section === this.#section || !hasPermission("MANAGE", this.name)) return nothing;
+    if (!section || section === this.#section || !hasPermission("READ", this.name)) return nothing;
     return html`<a class="button" href=${routes.queue(this.name, section)} @click=${scrollToTabs}
       >See the ${SECTIONS[section].name.toLowerCase()}</a
     >`;

@@ -104,7 +104,7 @@ const columns = (queues) => ({
       const target = deadLetterQueueOf(queue, queues);
       if (!number) return zero(0);
       if (!target) return count(number);
-      const isFolded = foldedInto(target, queues) && hasPermission("MANAGE", queue.name);
+      const isFolded = foldedInto(target, queues) && hasPermission("READ", queue.name);
       const href = isFolded ? routes.queue(queue.name, "failures") : routes.queue(target.name);
       return html`<a class="dead" href=${href} title=${`in ${target.name}`}>${count(number)}</a>`;
     },

@@ -1,9 +1,9 @@
 // Schedules with their next run, problem and skipped times: the view of all, and the tab of one queue.
 //
-// The server lists only the schedules that the token may manage, so every listed one can be changed.
+// The server lists only the schedules that the token may read.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { call, hasPermission, managesAny } from "../api.js";
+import { call, hasPermission, managesAny, readsAny } from "../api.js";
 import { age, count, dateTime, plural, since, until } from "../format.js";
 import { Listing } from "../listing.js";
 import { routes } from "../navigation.js";
@@ -25,12 +25,16 @@ export class Schedules extends Listing {
     this.#queue = queue;
   }
 
+  get mayRead() {
+    return this.#queue ? hasPermission("READ", this.#queue) : readsAny();
+  }
+
   get mayManage() {
     return this.#queue ? hasPermission("MANAGE", this.#queue) : managesAny();
   }
 
   open() {
-    if (this.mayManage) super.open();
+    if (this.mayRead) super.open();
   }
 
   keys() {
@@ -83,26 +87,26 @@ export class Schedules extends Listing {
 
   /** The filter and the button above the list. */
   controls() {
-    if (!this.mayManage) return nothing;
+    if (!this.mayRead) return nothing;
     const problems = this.items.filter(({ problem }) => problem).length;
     return html`
       ${this.filterField(this.#queue ? "Filter by name" : "Filter by name or queue")}
       ${problems ? html`<span class="alarm">${plural(problems, "schedule")} can't publish</span>` : nothing}
       <span class="gap"></span>
-      <button type="button" @click=${() => this.#create()}>Add a schedule</button>
+      ${this.mayManage ? html`<button type="button" @click=${() => this.#create()}>Add a schedule</button>` : nothing}
     `;
   }
 
   list() {
-    if (!this.mayManage) {
+    if (!this.mayRead) {
       return html`<p class="empty">
-        Only a token with the manage permission on a queue can see its schedules.
+        Only a token with the read or manage permission on a queue can see its schedules.
       </p>`;
     }
-    const columns = [
-      ...COLUMNS.filter(({ header }) => !this.#queue || header !== "queue"),
-      { header: "actions", class: "buttons", cell: (schedule) => this.#buttons(schedule) },
-    ];
+    const columns = COLUMNS.filter(({ header }) => !this.#queue || header !== "queue");
+    if (this.mayManage) {
+      columns.push({ header: "actions", class: "buttons", cell: (schedule) => this.#buttons(schedule) });
+    }
     return super.template(
       (schedules) => table("Schedules", columns, schedules, ({ name }) => name),
       "There are no schedules. A schedule publishes a message at the times of a cron expression, or at an interval.",
@@ -116,6 +120,7 @@ export class Schedules extends Listing {
   }
 
   #buttons(schedule) {
+    if (!hasPermission("MANAGE", schedule.spec.queue)) return nothing;
     const button = (label, run) =>
       html`<button
         type="button"
