@@ -245,6 +245,21 @@ test("a rate limit is set, a fairness key is published, and an open circuit is s
   });
 });
 
+test("the rate for each key is set and removed", async () => {
+  await createQueue("metered");
+  await open("/queues/metered/settings", async (page) => {
+    for (const [before, input, after] of [
+      ["no limit", "10/s", "10 per s"],
+      ["10 per s", "", "no limit"],
+    ]) {
+      await page.getByRole("button", { name: `rate_limit_per_key: ${before}` }).click();
+      await page.getByRole("textbox", { name: "Rate", exact: true }).fill(input);
+      await page.keyboard.press("Enter");
+      await waitForStatus(page, `rate_limit_per_key of metered is now ${after}.`);
+    }
+  });
+});
+
 test("a token that may not manage is told why it sees no failures, workers or schedules", async () => {
   await createQueue("watched");
   const scenario = async (page) => {

@@ -171,6 +171,11 @@ const SETTINGS = [
   ["maxAttempts", attempts, "after this many attempts a message becomes a dead letter"],
   ["retryBackoff", backoff, "how long a failed message waits"],
   ["rateLimit", rateLimit, "how fast messages are delivered, across all workers"],
+  [
+    "rateLimitPerKey",
+    rateLimit,
+    "how fast the messages of one fairness key are delivered, across all workers",
+  ],
   ["maxInFlight", number, "how many messages may be leased at once, across all workers"],
   ["maxInFlightPerKey", number, "how many messages of one fairness key may be leased at once"],
   [
