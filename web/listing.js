@@ -34,7 +34,15 @@ export class Listing {
    * `compare` may change the server's order. A list that takes more than one RPC has `load(signal)` instead.
    * `interval` is the least time between two loads, in milliseconds.
    */
-  constructor({ method, request, field, load, textOf = () => "", compare = () => 0, interval = 2000 }) {
+  constructor({
+    method = "",
+    request = {},
+    field = "",
+    load,
+    textOf = () => "",
+    compare = () => 0,
+    interval = 2000,
+  }) {
     load ??= (signal) => loadPages(method, request, field, signal);
     this.#source = { load, textOf, compare, interval };
   }

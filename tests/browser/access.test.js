@@ -70,9 +70,10 @@ test("a token that may only read sees everything about a queue, and is offered n
   await fail(queue, "no mailbox", [{ body: "x", id: "dead-1", kind: "mail" }], DEAD_LETTER);
   await fail(queue, "timeout", [{ body: "y", id: "late-1", kind: "mail" }]);
   await call("AdminService/CreateSchedule", { name: "audit", spec: { cron: "@yearly", queue } });
+  await call("AdminService/UpdateHold", { queue, kind: "mail", paused: true, rateLimit: { messages: 5 } });
   t.after(await subscribe(queue, "auditor"));
   const scenario = async (page) => {
-    const name = /^(Publish|Pause|Resume|Throttle|Remove|Delete|Retry|Promote|Edit|Cancel|Run|Add)|Change$/;
+    const name = /^(Publish|Pause|Resume|Throttle|Stop|Delete|Retry|Promote|Edit|Cancel|Run|Add)|Change$/;
     const check = async (text) => {
       await page.getByRole("main").getByText(text).first().waitFor();
       assert.deepEqual(await page.getByRole("button", { name }).allTextContents(), [], page.url());
@@ -89,6 +90,8 @@ test("a token that may only read sees everything about a queue, and is offered n
     await visit(`/queues/${queue}/failures`, "no mailbox");
     await button(page, "no mailbox").click();
     await check("dead-1");
+    await visit(`/queues/${queue}/backlog`, "paused until resumed");
+    await check("late-1");
     await visit(`/queues/${queue}/jobs`, "dead-1");
     await visit(`/queues/${queue}/consumers`, "auditor");
     await visit(`/queues/${queue}/schedules`, "@yearly");
@@ -142,6 +145,7 @@ for (const [colorScheme, ...rules] of [["light"], ["dark", "color-contrast"]]) {
         "/schedules",
         "/topics",
         "/cluster",
+        `/queues/${queue}/backlog`,
         `/queues/${queue}/jobs`,
         `/queues/${queue}/jobs/one`,
         `/queues/${queue}/failures`,

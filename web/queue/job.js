@@ -16,6 +16,7 @@ import {
   showSuccess,
 } from "../ui.js";
 import { Actions } from "./actions.js";
+import { groupText, holdState } from "./hold.js";
 import { Body, preview, reasonText } from "./message.js";
 
 /** Shorter than STALE_AFTER in app.js, so that a job without news does not look like a lost connection. */
@@ -37,7 +38,11 @@ const dueIn = (readyAt) => (readyAt && until(readyAt) ? `in ${age(until(readyAt)
 /** For each `JobState`: the colour of its badge, and a sentence about a status in that state. */
 const STATES = {
   scheduled: { tone: "neutral", describe: ({ readyAt }) => `It is due ${dueIn(readyAt)}.` },
-  ready: { tone: "neutral", describe: () => "It waits for its turn and a worker." },
+  ready: {
+    tone: "neutral",
+    describe: ({ pause }) =>
+      pause ? "It waits for the end of a pause." : "It waits for its turn and a worker.",
+  },
   running: {
     tone: "active",
     describe: ({ cancelRequested, attempts }) =>
@@ -208,6 +213,7 @@ export class JobView {
         ${this.#canRetry ? html`<button type="button" @click=${() => this.#retry()}>Retry</button>` : nothing}
         ${this.#canCancel ? html`<button type="button" @click=${() => this.#cancel()}>Cancel</button>` : nothing}
       </div>
+      ${status.pause ? this.#pauseBanner(status.pause) : nothing}
       ${progress ? textBlock("Progress", preview(progress, Infinity)) : nothing} ${facts(status)}
       ${this.#body?.template(2)} ${lastError ? textBlock("Last error", reasonText(lastError)) : nothing}
       ${this.#result?.template(2)}
@@ -217,6 +223,17 @@ export class JobView {
           : nothing
       }
     </section>`;
+  }
+
+  #pauseBanner(pause) {
+    return html`<div class="banner">
+      <p>The <bdi>${groupText(pause)}</bdi> is ${holdState(pause)}.</p>
+      ${
+        hasPermission("READ", this.name)
+          ? html`<a class="button" href=${routes.queue(this.name, "backlog")}>See the backlog</a>`
+          : nothing
+      }
+    </div>`;
   }
 }
 

@@ -14,7 +14,7 @@ const SECONDS = { ms: 0.001, s: 1, m: 60, min: 60, h: 3600, d: 86_400 };
 const PART = /(\d+(?:\.\d+)?)\s*(ms|min|[smhd])\s*/g;
 
 /** Converts `"1h 30m"` to `"5400s"`. */
-function parseDuration(text) {
+export function parseDuration(text) {
   if (!text) return undefined;
   if (text.replace(PART, "") !== "")
     throw new Error(`"${text}" is not a duration: use a form like 30s, 5m or 1h 30m`);
@@ -104,7 +104,7 @@ const rateInput = ({ messages, period }) =>
     .replace(/^1 (\w+)$/, "$1")
     .replaceAll(" ", "")}`;
 
-const rateLimit = {
+export const rateLimit = {
   labels: ["Rate", "Burst"],
   display(value) {
     if (!value) return "no limit";

@@ -1,5 +1,5 @@
 // The view of one queue: its delivery status, statistics, chart and actions, above the tabs for messages,
-// jobs, failures, workers, schedules and settings.
+// backlog, jobs, failures, workers, schedules and settings.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission, stream } from "../api.js";
@@ -21,6 +21,7 @@ import {
   sparkline,
   withCode,
 } from "../ui.js";
+import { Backlogs } from "./backlog.js";
 import { Consumers } from "./consumers.js";
 import { Failures } from "./failures.js";
 import { Jobs } from "./jobs.js";
@@ -37,6 +38,7 @@ const RATES = {
 };
 const SECTIONS = {
   "": { name: "Messages", key: "m" },
+  backlog: { name: "Backlog", key: "b" },
   jobs: { name: "Jobs", key: "o" },
   failures: { name: "Failures", key: "e" },
   consumers: { name: "Workers", key: "w" },
@@ -51,6 +53,7 @@ const REMEDIES = {
   BLOCKED_REASON_DEAD_LETTERED: "failures",
   BLOCKED_REASON_CRASHING: "failures",
   BLOCKED_REASON_LOOK_AHEAD: "failures",
+  BLOCKED_REASON_HELD: "backlog",
   BLOCKED_REASON_BUSY: "consumers",
   BLOCKED_REASON_WORKER_THROTTLED: "consumers",
   BLOCKED_REASON_DROPPED: "settings",
@@ -99,6 +102,7 @@ export class QueueView {
     const changed = () => this.#pollers[1]?.refresh();
     this.#tabs = {
       "": new Messages(name, changed),
+      backlog: new Backlogs(name, changed),
       jobs: new Jobs(name),
       failures: new Failures(name, changed),
       consumers: new Consumers(name),
@@ -205,7 +209,7 @@ export class QueueView {
   }
 
   #setStats(stats = {}) {
-    const names = [...LIVE_STATES, "deadLetterPending", "bytes", "consumers", "waitingKeys"];
+    const names = [...LIVE_STATES, "deadLetterPending", "bytes", "consumers", "waitingKeys", "pausedGroups"];
     this.#stats = Object.fromEntries(names.map((name) => [name, Number(stats[name] ?? 0)]));
     this.#oldest = stats.oldestPublishedAt ?? null;
     this.#circuit = { state: stats.circuitState, openedAt: stats.circuitOpenedAt };
@@ -257,12 +261,20 @@ export class QueueView {
     return scrollContainer(html`
       <header class="bar">
         <h1><a href=${routes.queues}>Queues</a> / ${this.name}</h1>
-        ${isPaused ? html`<span class="badge">paused</span>` : nothing}
+        ${isPaused ? html`<span class="badge">paused</span>` : nothing} ${this.#pausedGroupsBadge()}
         <span class="gap"></span>
         ${this.#queue ? this.#buttons(isPaused) : nothing}
       </header>
       ${errorMessage(this.#error)} ${this.#queue ? this.#content() : nothing}
     `);
+  }
+
+  #pausedGroupsBadge() {
+    const number = this.#stats.pausedGroups;
+    if (!number) return nothing;
+    return html`<a class="badge" href=${routes.queue(this.name, "backlog")} @click=${scrollToTabs}
+      >${count(number)} ${number === 1 ? "kind or key" : "kinds or keys"} paused</a
+    >`;
   }
 
   #buttons(isPaused) {
@@ -377,7 +389,8 @@ export class QueueView {
   }
 
   #tab() {
-    if (this.#section !== "settings") return this.#tabs[this.#section].template(this.#stats);
+    if (this.#section !== "settings")
+      return this.#tabs[this.#section].template(this.#stats, this.#queue.settings);
     return html`${settingsTable(this.#queue, (queue) => ((this.#queue = queue), this.#refresh()))}
     ${hasPermission("MANAGE", this.name) ? this.#purgeBar() : nothing}`;
   }

@@ -158,6 +158,7 @@ function setStats(queue, stats = {}) {
     deadLetterPending: number("deadLetterPending"),
     bytes: number("bytes"),
     consumers: number("consumers"),
+    pausedGroups: number("pausedGroups"),
     isCircuitOpen: ["CIRCUIT_STATE_OPEN", "CIRCUIT_STATE_HALF_OPEN"].includes(stats.circuitState),
   };
   if (stats.oldestPublishedAt) queue.oldest = stats.oldestPublishedAt;

@@ -46,7 +46,8 @@ const rateColumn = (name) => ({
 const lacksConsumer = (queue, queues) =>
   queue.stats.ready > 0 && queue.stats.consumers === 0 && !isDeadLetterQueue(queue, queues);
 
-const isPaused = (queue) => Boolean(queue.settings?.paused);
+/** Whether the queue, or any of its kinds or keys, is paused. */
+const isPaused = (queue) => Boolean(queue.settings?.paused || queue.stats.pausedGroups);
 
 const isCircuitOpen = (queue) => Boolean(queue.stats.isCircuitOpen);
 
@@ -56,7 +57,9 @@ const link = ({ name, settings }) =>
 function badges(queue, queues) {
   const failing = isFailing(queue, queues) ? html`<span class="badge failing">failing</span>` : nothing;
   return [
-    isPaused(queue) ? html`<span class="badge">paused</span>` : nothing,
+    isPaused(queue)
+      ? html`<span class="badge">${queue.settings?.paused ? "paused" : "partly paused"}</span>`
+      : nothing,
     isCircuitOpen(queue) ? html`<span class="badge open">circuit open</span>` : failing,
   ];
 }
