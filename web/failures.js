@@ -7,7 +7,7 @@ import { hasPermission, readsAny } from "./api.js";
 import { age, count, since } from "./format.js";
 import { Listing } from "./listing.js";
 import { routes } from "./navigation.js";
-import { RESCAN_INTERVAL, Scan, failedAt, summaryOf, tasksOf } from "./queue/failures.js";
+import { RESCAN_INTERVAL, Scan, failedAt, summaryOf, tasksOf, unhandledText } from "./queue/failures.js";
 import { NO_FILTER, filterFields, isChange } from "./queue/filter.js";
 import { Catalog, deadLetterQueueOf, depthOf, isDeadLetterQueue } from "./queues/catalog.js";
 import { dimmed, scrollContainer, table } from "./ui.js";
@@ -134,8 +134,8 @@ const COLUMNS = [
     class: "wraps",
     cell: (group) =>
       html`<a data-open href=${routes.failure(group.queue, group.id, group.filter)}
-        ><bdi>${summaryOf(group)}</bdi></a
-      >`,
+          ><bdi>${summaryOf(group)}</bdi></a
+        >${group.unhandled ? html` <div class="warning">${unhandledText(group.unhandled)}</div>` : nothing}`,
   },
   { header: "task", class: "wraps own-line", cell: (group) => tasksOf(group, group.filter) },
   { header: "queue", class: "wraps own-line", cell: ({ queue }) => queue },

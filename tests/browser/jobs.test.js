@@ -327,3 +327,47 @@ test("the retention of outcomes is changed", async () => {
     await waitForStatus(page, "outcome_retention of retained is now 12 h.");
   });
 });
+
+test("a job's earlier errors are listed with their times, while it retries and once it is dead", async () => {
+  const queue = "storied";
+  await createQueue(queue);
+  await fail(queue, "disk full", [job("export")], { delay: "0s" });
+  const failAgain = async (reason, nack) => {
+    const [{ receipt }] = await receive(queue);
+    await call("QueueService/Nack", { queue, receipts: [receipt], reason, ...nack });
+  };
+  await failAgain("file exists", { delay: "0s" });
+  await open(`/queues/${queue}/jobs/export`, async (page) => {
+    const list = page.getByRole("list", { name: "Earlier errors" });
+    await list.getByText("disk full").waitFor();
+    await failAgain("locked", DEAD_LETTER);
+    await inState(page, "dead");
+    const check = async () => {
+      await list.getByText("file exists").waitFor();
+      assert.deepEqual(await list.locator("bdi").allTextContents(), ["disk full", "file exists"]);
+      assert.equal(await list.locator("time[datetime]").count(), 2);
+    };
+    await check();
+    await page.getByRole("link", { name: "See the failures" }).click();
+    await button(page, "locked").click();
+    await check();
+    await page.locator(".failure-details").getByRole("link", { name: "storied.dead" }).click();
+    await button(page, "1").click();
+    await check();
+  });
+});
+
+test("a job that a worker has put back is shown as waiting for another worker, with the reason", async () => {
+  await createQueue("unknown");
+  const snooze = { action: "NACK_ACTION_SNOOZE", delay: "3600s" };
+  await fail("unknown", "no handler for fax", [job("fax-1", { kind: "fax" })], snooze);
+  await open("/queues/unknown", async (page) => {
+    await button(page, "1").click();
+    await page.getByLabel("Waits for another worker").getByText("no handler for fax").waitFor();
+    await page.getByRole("link", { name: "See the failures" }).click();
+    await page.getByText("1 error: 1 job waiting for another worker.").waitFor();
+    await page.keyboard.press("2");
+    await page.getByRole("rowheader", { name: "1 job waiting for another worker" }).getByRole("link").click();
+    await page.getByText("waits for another worker", { exact: true }).waitFor();
+  });
+});

@@ -1,4 +1,5 @@
-// The failures tab of a queue: its waiting retries and dead letters, grouped by error.
+// The failures tab of a queue: its waiting retries, its dead letters and the jobs that wait for another worker,
+// grouped by error.
 //
 // ListFailures reads the messages themselves, so the tab scans rarely, a bounded part at a time, and not by
 // itself while the user reads a group.
@@ -13,7 +14,7 @@ import { currentRoute, routes } from "../navigation.js";
 import { confirmAction, dimmed, errorMessage, requestRender, showError, workerName } from "../ui.js";
 import { Actions, applyAction } from "./actions.js";
 import { NO_FILTER, conditionsOf, filterFields, isChange, isFiltered } from "./filter.js";
-import { jobLink, jobName, preview, reasonText } from "./message.js";
+import { earlierErrorList, jobLink, jobName, preview, reasonText } from "./message.js";
 
 /** The least time between two scans that the user did not ask for, in milliseconds. */
 export const RESCAN_INTERVAL = 30_000;
@@ -27,7 +28,7 @@ const BODY_PREFIX_BYTES = 256;
 
 /** The merged pages of ListFailures for one filter. */
 export class Scan {
-  /** Largest first: `{ id, summary, retrying, dead, examples }`. */
+  /** Largest first: `{ id, summary, retrying, unhandled, dead, examples }`. */
   groups = [];
   deadLetterQueue = "";
   /** Whether the server left out small groups. */
@@ -44,10 +45,10 @@ export class Scan {
     return this.#pageToken !== "";
   }
 
-  /** The numbers of waiting retries and dead letters in all groups. */
+  /** The sums of the counts of all groups. */
   get totals() {
     const sum = (name) => this.groups.reduce((sum, group) => sum + group[name], 0);
-    return { retrying: sum("retrying"), dead: sum("dead") };
+    return { retrying: sum("retrying"), unhandled: sum("unhandled"), dead: sum("dead") };
   }
 
   /** Reads the next pages. */
@@ -62,11 +63,14 @@ export class Scan {
   #merge({ groups = [], nextPageToken = "", deadLetterQueue = "" }) {
     const byId = new Map(this.groups.map((group) => [group.id, group]));
     for (const { id, summary = "", retrying = 0, dead = 0, examples = [] } of groups) {
-      const before = byId.get(id) ?? { retrying: 0, dead: 0, examples: [] };
+      const before = byId.get(id) ?? { retrying: 0, unhandled: 0, dead: 0, examples: [] };
+      // The server counts unhandled jobs as retrying, and only the examples tell the two apart.
+      const unhandled = examples.length && examples.every(isUnhandled) ? Number(retrying) : 0;
       byId.set(id, {
         id,
         summary,
-        retrying: before.retrying + Number(retrying),
+        retrying: before.retrying + Number(retrying) - unhandled,
+        unhandled: before.unhandled + unhandled,
         dead: before.dead + Number(dead),
         examples: [...before.examples, ...examples]
           .sort((one, other) => failedAt(other) - failedAt(one))
@@ -80,7 +84,9 @@ export class Scan {
   }
 }
 
-const sizeOf = ({ retrying, dead }) => retrying + dead;
+const sizeOf = ({ retrying, unhandled, dead }) => retrying + unhandled + dead;
+
+const isUnhandled = ({ dead, failure }) => !dead && Boolean(failure?.unhandled);
 
 export const failedAt = ({ failure }) => Date.parse(failure?.failedAt) || 0;
 
@@ -286,7 +292,7 @@ export class Failures {
   }
 
   #group(group, total) {
-    const { id, retrying, dead, examples } = group;
+    const { id, retrying, unhandled, dead, examples } = group;
     const isOpen = this.#open?.id === id;
     const latest = examples[0]?.failure?.failedAt;
     return html`<li data-group=${id}>
@@ -305,7 +311,8 @@ export class Failures {
           ><span .style=${`width: ${(100 * sizeOf(group)) / total}%`}></span
         ></span>
         <span class="counts">
-          <span class=${retrying ? "warning" : "dimmed"}>${count(retrying)} retrying</span>
+          ${unhandled ? html`<span class="warning">${unhandledText(unhandled)}</span>` : nothing}
+          ${retrying || !unhandled ? html`<span class=${retrying ? "warning" : "dimmed"}>${count(retrying)} retrying</span>` : nothing}
           <span class=${dead ? "alarm" : "dimmed"}>${count(dead)} dead</span>
           ${dimmed(latest ? `${age(since(latest))} ago` : "")}
         </span>
@@ -335,7 +342,7 @@ export class Failures {
   }
 
   #example(example, open) {
-    const { sequence, attempts = 0, failure = {}, bodyPrefix } = example;
+    const { sequence, failure = {}, bodyPrefix } = example;
     const isOpen = open.message === keyOf(example);
     const toggle = () => ((open.message = isOpen ? null : keyOf(example)), requestRender());
     return html`<li>
@@ -344,7 +351,7 @@ export class Failures {
           Message ${sequence}
         </button>
         ${example.kind || example.id ? html`<span class="key id">${jobName(example)}</span>` : nothing}
-        <span>${stateOf(example)}, after ${plural(attempts, "attempt")}</span>
+        <span>${stateOf(example)}</span>
         <span class="text"><bdi>${preview(bodyPrefix)}</bdi></span>
       </div>
       ${isOpen ? this.#details(example, failure) : nothing}
@@ -356,6 +363,7 @@ export class Failures {
     const isCut = atob(bodyPrefix).length >= BODY_PREFIX_BYTES;
     return html`<div class="failure-details">
       <pre class="trace" tabindex="0" aria-label="Error">${error || "no reason given"}</pre>
+      ${earlierErrorList(example, 2)}
       <dl>
         ${
           example.kind || example.id
@@ -371,7 +379,7 @@ export class Failures {
         }
         ${
           failedAt
-            ? html`<dt>failed</dt>
+            ? html`<dt>${isUnhandled(example) ? "put back" : "failed"}</dt>
                 <dd>${dateTime(failedAt)}, ${age(since(failedAt))} ago</dd>`
             : nothing
         }
@@ -415,12 +423,18 @@ const keyOf = (example) => `${example?.queue} ${example?.sequence}`;
 export const summaryOf = ({ summary }) => oneLine(reasonText(summary)) || "no reason given";
 
 /** `2 waiting retries and 1 dead letter` */
-function describe({ retrying, dead }) {
+function describe({ retrying, unhandled, dead }) {
   const retries = `${count(retrying)} waiting ${retrying === 1 ? "retry" : "retries"}`;
-  return [retrying && retries, dead && plural(dead, "dead letter")].filter(Boolean).join(" and ");
+  return [retrying && retries, unhandled && unhandledText(unhandled), dead && plural(dead, "dead letter")]
+    .filter(Boolean)
+    .join(" and ");
 }
 
-function stateOf({ dead, retryAt }) {
-  if (dead) return "dead";
-  return retryAt && until(retryAt) ? `retry in ${age(until(retryAt))}` : "retry due";
+export const unhandledText = (number) => `${plural(number, "job")} waiting for another worker`;
+
+function stateOf(example) {
+  if (isUnhandled(example)) return "waits for another worker";
+  const { dead, retryAt, attempts = 0 } = example;
+  const retry = retryAt && until(retryAt) ? `retry in ${age(until(retryAt))}` : "retry due";
+  return `${dead ? "dead" : retry}, after ${plural(attempts, "attempt")}`;
 }

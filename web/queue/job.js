@@ -17,7 +17,7 @@ import {
 } from "../ui.js";
 import { Actions } from "./actions.js";
 import { groupText, holdState } from "./hold.js";
-import { Body, preview, reasonText } from "./message.js";
+import { Body, earlierErrorList, preview, reasonText } from "./message.js";
 
 /** Shorter than STALE_AFTER in app.js, so that a job without news does not look like a lost connection. */
 const WAIT = "4s";
@@ -216,7 +216,7 @@ export class JobView {
       ${status.pause ? this.#pauseBanner(status.pause) : nothing}
       ${progress ? textBlock("Progress", preview(progress, Infinity)) : nothing} ${facts(status)}
       ${this.#body?.template(2)} ${lastError ? textBlock("Last error", reasonText(lastError)) : nothing}
-      ${this.#result?.template(2)}
+      ${earlierErrorList(status, 2)} ${this.#result?.template(2)}
       ${
         resultDropped
           ? html`<p class="warning">The result was not kept: it exceeded 16 KiB, or the disk was full.</p>`

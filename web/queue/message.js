@@ -139,11 +139,27 @@ export class MessageDetails {
   }
 }
 
-function failure({ error, consumerName, peer, failedAt }) {
+function failure({ error, consumerName, peer, failedAt, unhandled }) {
+  const name = unhandled ? "Waits for another worker" : "Last failure";
   return html`<h3>
-      Last failure <span class="hint">${workerName(consumerName || peer)}, ${age(since(failedAt))} ago</span>
+      ${name} <span class="hint">${workerName(consumerName || peer)}, ${age(since(failedAt))} ago</span>
     </h3>
-    <pre class="trace" tabindex="0" aria-label="Last failure">${error}</pre>`;
+    <pre class="trace" tabindex="0" aria-label=${name}>${error}</pre>`;
+}
+
+/** The errors before the last, oldest first. `headingLevel` is as for a `Body`. */
+export function earlierErrorList({ earlierErrors = [] }, headingLevel = 3) {
+  if (!earlierErrors.length) return nothing;
+  return html`<h3 aria-level=${headingLevel}>Earlier errors</h3>
+    <ol class="earlier-errors" aria-label="Earlier errors">
+      ${earlierErrors.map(
+        ({ error = "", failedAt }) =>
+          html`<li>
+            <time class="dimmed" datetime=${failedAt}>${dateTime(failedAt)}</time>
+            <bdi>${oneLine(error) || "no reason given"}</bdi>
+          </li>`,
+      )}
+    </ol>`;
 }
 
 function metadata(peeked) {
@@ -155,7 +171,7 @@ function metadata(peeked) {
           <dd><bdi>${value}</bdi></dd>`
       : nothing;
   return html`
-    ${lastFailure ? failure(lastFailure) : nothing}
+    ${lastFailure ? failure(lastFailure) : nothing} ${earlierErrorList(peeked)}
     ${
       own.length
         ? html`<h3>Attributes</h3>
