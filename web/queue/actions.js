@@ -26,6 +26,8 @@ const SKIP_REASONS = {
   SKIP_REASON_QUEUE_DELAY: "the queue's delay ends in order, so promote the earlier messages too",
 };
 
+export const skipReason = (reason) => SKIP_REASONS[reason] ?? reason;
+
 export class Actions {
   #queue;
   #changed;
@@ -111,7 +113,7 @@ export async function applyAction(action, queue, selectors) {
     let text = `${doneLabel} ${plural(changed, "message")}.`;
     if (missing) text += ` ${count(missing)} had left the queue.`;
     for (const [reason, number] of skipped) {
-      text += ` Skipped ${count(number)}: ${SKIP_REASONS[reason] ?? reason}.`;
+      text += ` Skipped ${count(number)}: ${skipReason(reason)}.`;
     }
     showSuccess(text);
   } catch (error) {

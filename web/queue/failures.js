@@ -13,8 +13,9 @@ import { age, count, dateTime, oneLine, plural, since, until } from "../format.j
 import { currentRoute, routes } from "../navigation.js";
 import { confirmAction, dimmed, errorMessage, requestRender, showError, workerName } from "../ui.js";
 import { Actions, applyAction } from "./actions.js";
+import { correctionButton } from "./correction.js";
 import { NO_FILTER, conditionsOf, filterFields, isChange, isFiltered } from "./filter.js";
-import { earlierErrorList, jobLink, jobName, preview, reasonText } from "./message.js";
+import { bodyText, earlierErrorList, jobLink, jobName, preview, reasonText } from "./message.js";
 
 /** The least time between two scans that the user did not ask for, in milliseconds. */
 export const RESCAN_INTERVAL = 30_000;
@@ -360,7 +361,6 @@ export class Failures {
 
   #details(example, { error, consumerName, peer, failedAt }) {
     const { queue, bodyPrefix = "" } = example;
-    const isCut = atob(bodyPrefix).length >= BODY_PREFIX_BYTES;
     return html`<div class="failure-details">
       <pre class="trace" tabindex="0" aria-label="Error">${error || "no reason given"}</pre>
       ${earlierErrorList(example, 2)}
@@ -388,7 +388,7 @@ export class Failures {
         <dt>body</dt>
         <dd>
           <code><bdi>${preview(bodyPrefix, Infinity) || dimmed("empty")}</bdi></code
-          >${isCut ? "…" : nothing}
+          >${isCut(example) ? "…" : nothing}
         </dd>
       </dl>
       ${this.#mayChange ? this.#exampleButtons(example) : nothing}
@@ -396,12 +396,14 @@ export class Failures {
   }
 
   #exampleButtons(example) {
-    const { queue, sequence, dead, retryAt } = example;
+    const { queue, sequence, id, dead, retryAt, bodyPrefix } = example;
+    const text = isCut(example) ? null : bodyText(bodyPrefix);
     const actions = new Actions(queue, this.#changed);
     const one = { sequences: [sequence] };
     const retry = dead ? () => actions.retry(one) : retryAt && (() => actions.promote(one));
     return html`<div class="actions">
       ${retry ? html`<button type="button" @click=${retry}>Retry this message</button>` : nothing}
+      ${dead ? correctionButton({ source: this.#queue, queue, sequence, id, text }, this.#changed) : nothing}
       <button type="button" @click=${() => actions.delete(one)}>Delete this message</button>
     </div>`;
   }
@@ -417,6 +419,8 @@ export function tasksOf(group, filter) {
   );
   return html`${isComplete ? nothing : dimmed("latest: ")}${names}`;
 }
+
+const isCut = ({ bodyPrefix = "" }) => atob(bodyPrefix).length >= BODY_PREFIX_BYTES;
 
 const keyOf = (example) => `${example?.queue} ${example?.sequence}`;
 

@@ -16,6 +16,7 @@ import {
   showSuccess,
 } from "../ui.js";
 import { Actions } from "./actions.js";
+import { correctionButton } from "./correction.js";
 import { groupText, holdState } from "./hold.js";
 import { Body, earlierErrorList, preview, reasonText } from "./message.js";
 
@@ -143,6 +144,12 @@ export class JobView {
     return new Actions(queue, () => this.#poller.refresh()).retry({ sequences: [sequence] });
   }
 
+  #editButton() {
+    if (!this.#deadLetter || !this.#body) return nothing;
+    const deadLetter = { ...this.#deadLetter, source: this.name, id: this.id, text: this.#body.text };
+    return correctionButton(deadLetter, () => this.#poller.refresh());
+  }
+
   async #read(signal) {
     const get = (more) => call("QueueService/GetMessage", { queue: this.name, id: this.id, ...more }, signal);
     const known = this.#status;
@@ -211,6 +218,7 @@ export class JobView {
             : nothing
         }
         ${this.#canRetry ? html`<button type="button" @click=${() => this.#retry()}>Retry</button>` : nothing}
+        ${this.#editButton()}
         ${this.#canCancel ? html`<button type="button" @click=${() => this.#cancel()}>Cancel</button>` : nothing}
       </div>
       ${status.pause ? this.#pauseBanner(status.pause) : nothing}

@@ -101,8 +101,16 @@ export class MessageDetails {
     requestRender();
   }
 
-  /** `actions` is false if the user may not change messages. `close` closes the pane. */
-  template(actions, close) {
+  /** The message as `correctionButton` needs it; null unless it is a listed dead letter. */
+  get deadLetter() {
+    if (!this.#isListed || !canRetry(this.#peeked)) return null;
+    const { sequence, message, state, deadLetter } = this.#peeked;
+    const source = state === "MESSAGE_STATE_DEAD" ? this.#queue : deadLetter.sourceQueue;
+    return { source, queue: this.#queue, sequence, id: message?.id, text: this.#body.text };
+  }
+
+  /** `actions` is false if the user may not change messages. `editButton` follows Retry. `close` closes the pane. */
+  template(actions, editButton, close) {
     const { sequence, message, deadLetter } = this.#peeked;
     // The story of a dead letter is that of the queue where it died.
     const job = message?.id && routes.job(deadLetter?.sourceQueue ?? this.#queue, message.id);
@@ -122,17 +130,17 @@ export class MessageDetails {
       }
       ${isDeadLetter(this.#peeked) && lacksConsumer(this.#explanation) ? nothing : explanation(this.#explanation)}
       ${isDeadLetter(this.#peeked) ? deadLetterInfo(this.#peeked) : nothing}
-      ${actions && this.#isListed ? this.#buttons(actions) : nothing} ${this.#body.template()}
+      ${actions && this.#isListed ? this.#buttons(actions, editButton) : nothing} ${this.#body.template()}
       ${metadata(this.#peeked)}
     `;
   }
 
-  #buttons(actions) {
+  #buttons(actions, editButton) {
     const one = { sequences: [this.sequence] };
     const button = (name, action) =>
       html`<button type="button" @click=${() => actions[action](one)}>${name}</button>`;
     return html`<div class="actions">
-      ${canRetry(this.#peeked) ? button("Retry", "retry") : nothing}
+      ${canRetry(this.#peeked) ? button("Retry", "retry") : nothing} ${editButton}
       ${PROMOTABLE_STATES.includes(this.#peeked.state) ? button("Promote", "promote") : nothing}
       ${button("Delete", "delete")}
     </div>`;
@@ -231,6 +239,11 @@ export class Body {
     this.#format = this.#json ? "json" : this.#text === null ? "hex" : "text";
   }
 
+  /** Null unless the bytes are UTF-8. */
+  get text() {
+    return this.#text;
+  }
+
   /** `headingLevel` is the level of the body's heading in the outline of the view. */
   template(headingLevel = 3) {
     const available = { json: this.#json !== null, text: this.#text !== null, hex: true };
@@ -301,6 +314,9 @@ function textOf(bytes, isTruncated = false) {
     return null;
   }
 }
+
+/** A body as text; null unless it is UTF-8. */
+export const bodyText = (base64) => textOf(bytesOf(base64));
 
 /** The first `bytesMax` bytes of a body, on one line. */
 export function preview(base64 = "", bytesMax = PREVIEW_BYTES) {

@@ -8,6 +8,7 @@ import { Poller, call, hasPermission } from "../api.js";
 import { age, count, oneLine, parseAttributes, since } from "../format.js";
 import { afterRender, errorMessage, requestRender, showError } from "../ui.js";
 import { Actions, hasFilter } from "./actions.js";
+import { correctionButton } from "./correction.js";
 import { NO_FILTER, filterFields, isChange } from "./filter.js";
 import {
   MessageDetails,
@@ -45,15 +46,16 @@ export class Messages {
   #details = null;
   #error = "";
   #poller = null;
+  #changed;
   #actions;
 
   /** `changed` is called after an action has changed messages. */
   constructor(queue, changed) {
     this.#queue = queue;
+    this.#changed = () => (this.refresh(), changed());
     this.#actions = new Actions(queue, () => {
       this.#selected.clear();
-      this.refresh();
-      changed();
+      this.#changed();
     });
   }
 
@@ -233,8 +235,12 @@ export class Messages {
   template(stats) {
     const option = (state) =>
       html`<option value=${state} ?selected=${state === this.#state}>${stateName(state)}</option>`;
-    const details = this.#details?.template(hasPermission("MANAGE", this.#queue) && this.#actions, () =>
-      this.#closeDetails(),
+    const deadLetter = this.#details?.deadLetter;
+    const editButton = deadLetter ? correctionButton(deadLetter, this.#changed) : nothing;
+    const details = this.#details?.template(
+      hasPermission("MANAGE", this.#queue) && this.#actions,
+      editButton,
+      () => this.#closeDetails(),
     );
     return html`
       <div class="bar">

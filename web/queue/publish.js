@@ -34,7 +34,7 @@ const UNORDERED_FIELDS = html`
   </div>
 `;
 
-const base64 = (text) =>
+export const base64 = (text) =>
   btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
 
 /** The message that a form describes. Throws if its attributes are invalid. */
