@@ -30,7 +30,7 @@ async fn run_all() {
     let suffixes: &[&str] = if is_acceptance() {
         &[".test.js"]
     } else {
-        &["/queue.test.js", "/hostile.test.js", "/jobs.test.js"]
+        &["/queue.test.js", "/hostile.test.js", "/jobs.test.js", "/backlog.test.js"]
     };
     let is_test = |file: &PathBuf| suffixes.iter().any(|suffix| file.to_string_lossy().ends_with(suffix));
     let files = std::fs::read_dir(tests()).unwrap().map(|entry| entry.unwrap().path());

@@ -230,6 +230,14 @@ mod tests {
     }
 
     #[test]
+    fn only_a_snooze_for_another_worker_has_a_reason() {
+        let delay = Duration::from_secs(5);
+        assert_eq!(nack_for(crate::Snooze::new(delay)), Nack::snooze(delay));
+        let unhandled = Unhandled { problem: "unknown kind".into(), source: crate::Snooze::new(delay) };
+        assert_eq!(nack_for(unhandled), Nack { reason: "unknown kind".into(), ..Nack::snooze(delay) });
+    }
+
+    #[test]
     fn any_error_becomes_a_one_line_reason() {
         assert_eq!(nack_for("no\n  luck"), Nack { reason: "no luck".into(), ..Nack::new() });
         let io = std::io::Error::other(Permanent::new("deep inside"));

@@ -59,7 +59,7 @@ pub use accounts::{Capacity, Exceeded, Limit, LoneNamespace, Pool};
 pub use admin::consumers::{ConsumerPosition, ConsumerView};
 pub use admin::explain::{ExplainTarget, RouteExplanation};
 pub use admin::explanation::Explanation;
-pub use admin::holds::{HoldChange, HoldCounts, HoldView, PauseChange};
+pub use admin::holds::{HoldChange, HoldView, PauseChange};
 pub use bbq_engine::{AttemptEnd, Depth};
 pub use bbq_raft::replica::RecoveryError;
 pub use bbq_store::{Backup, LogKey};
@@ -90,9 +90,9 @@ pub use stats::removals::{Dropped, RemovalReason};
 pub use stats::snapshots::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
-    AfterRefusal, CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, IfReplaced, LeaseView,
-    MessageMove, MessageState, MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult,
-    Patch, PeekedMessage, Precondition, QueueView, Receipts, Refusal, Results, Routed, RunMode,
+    AfterRefusal, CircuitView, ConsumerOptions, Disconnect, FailedReceipt, HoldCounts, IfMissing, IfReplaced,
+    LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part,
+    PartResult, Patch, PeekedMessage, Precondition, QueueView, Receipts, Refusal, Results, Routed, RunMode,
     SelectedMessage, Settlement, Submission, Target, TargetFull, TopicResult, TopicView, UpdatedQueue,
     Waiting, WorkerState, WorkerStatus,
 };

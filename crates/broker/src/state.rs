@@ -16,7 +16,6 @@ use bbq_types::{
 };
 
 use super::accounts::{Account, Accounts, Disk, Exceeded, Item, Pool};
-use super::admin::holds::HoldCounts;
 use super::batch::Batch;
 use super::dispatch::consumers::Consumers;
 use super::error::BrokerError;
@@ -26,7 +25,7 @@ use super::stats::activity::{Activity, Statistics};
 use super::stats::latency::Latencies;
 use super::stats::recent::{QueueEvent, RecentEvent, RecentEvents, RecentPast};
 use super::stats::removals::{RemovalLog, RemovalReason};
-use super::types::{IfMissing, Precondition, QueueView};
+use super::types::{HoldCounts, IfMissing, Precondition, QueueView};
 use super::waits::{Waits, Wake, Work};
 
 /// The state that the coordinator's components share.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bbq_api::buffers::Reservation;
-use bbq_engine::{Depth, Footprint};
+use bbq_engine::{Depth, Footprint, Queue};
 pub use bbq_types::Disconnect;
 use bbq_types::{
     AckResult, Attributes, Consumer, Content, Credit, DelayCause, DeliveryState, DeliveryStatus, FoundIds,
@@ -17,7 +17,6 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::admin::holds::HoldCounts;
 use super::error::BrokerError;
 use super::stats::activity::Activity;
 use crate::limits::{CallerName, Permit};
@@ -96,6 +95,28 @@ pub enum WorkerState {
     Draining,
     /// It ends its session.
     Leaving,
+}
+
+/// The totals of a queue's holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HoldCounts {
+    /// The kinds and keys that are paused.
+    pub pauses: u32,
+    /// The kinds and keys that have a rate of their own.
+    pub rates: u32,
+    /// See [`Queue::paused_count`].
+    pub paused_messages: u64,
+}
+
+impl HoldCounts {
+    pub(crate) fn of(queue: &Queue, now: Timestamp) -> Self {
+        let mut counts = Self { paused_messages: queue.paused_count(now), ..Self::default() };
+        for (_, hold) in queue.holds() {
+            counts.pauses += u32::from(hold.pause_at(now).is_some());
+            counts.rates += u32::from(hold.rate.is_some());
+        }
+        counts
+    }
 }
 
 /// A snapshot of a queue's settings and depth.

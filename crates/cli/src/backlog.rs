@@ -12,6 +12,7 @@ use crate::holds::{hold_json, hold_state};
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, print_stderr};
 use crate::record::{format_timestamp, json_object, text_json};
+use crate::settings::format_rate;
 
 const COLUMNS: [Column; 10] = [
     Text("KIND"),
@@ -52,6 +53,14 @@ impl Backlog {
             output.print_table(COLUMNS, &rows, &format!("no message of {queue} has a kind or a key"))?;
             if estimated && !output.is_json() {
                 print_stderr("~ marks an estimate from samples; a small kind or key may be missing");
+            }
+            if let Some(rate) = client.get_queue(queue).await?.settings.and_then(|it| it.rate_limit_per_key)
+                && !output.is_json()
+            {
+                print_stderr(format_args!(
+                    "each key without its own rate is throttled to {}",
+                    format_rate(rate)
+                ));
             }
             Ok(())
         })

@@ -96,7 +96,7 @@ pub enum ScheduleCommand {
 #[derive(Debug, Args)]
 #[command(mut_arg("cron", |arg| arg.required(true)), mut_arg("queue", |arg| arg.required(true)))]
 pub struct CreateScheduleArgs {
-    /// The schedule's name: 1 to 128 letters, digits, '.', '_' and '-'; NAMESPACE/NAME if its queue has one
+    /// The schedule's name: 1 to 128 letters, digits, '.', '_', '-' and ':'; NAMESPACE/NAME if its queue has one
     name: String,
     #[command(flatten)]
     spec: SpecArgs,

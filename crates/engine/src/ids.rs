@@ -69,7 +69,8 @@ impl Queue {
             .map_or(Position::new(old.stored_at, old.sequence), |state| Position::of(old.sequence, state));
         Some(DeliveryState {
             ready_at,
-            lane_key: tracked.and_then(|state| state.lane_key),
+            // The new message may have another kind. If not, the dispatcher sets it aside again.
+            lane_key: tracked.and_then(|state| state.lane_key).filter(|lane| !lane.is_lane_of_kind()),
             history: History { inherited_rank: Some(rank), ..History::default() }.into_shared(),
             ..DeliveryState::unleased(size, SubQueue::delayed(envelope.priority), DeliveryStatus::Ready)
         })

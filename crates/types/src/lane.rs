@@ -94,11 +94,12 @@ const HASHED_LANES: u64 = 128;
 /// The names from here on are for lanes that several fairness keys share. A real key has such a hash with a chance of
 /// 2^-48, and would merely share the lane.
 const FIRST_SHARED_LANE: u64 = u64::MAX - 0xffff;
-/// The number of lanes for the messages of a held kind, and for redriven messages. Keys are hashed into them, so
-/// that one key's flood delays few other keys.
-const LANES_PER_GROUP: u64 = 16;
-/// The lanes for redriven messages come first, and then those of this many kinds.
-const KIND_GROUPS: u64 = 1023;
+/// The number of lanes that the keys of a held kind are hashed into, so that one key's flood delays few other keys.
+const LANES_PER_HALF: u64 = 32;
+/// The second half of a group's lanes is for redriven messages.
+const LANES_PER_GROUP: u64 = 2 * LANES_PER_HALF;
+/// The first group is for the redriven messages of all kinds without a hold. This many groups for kinds follow.
+const KIND_GROUPS: u64 = 1000;
 
 impl FairnessKey {
     fn shared(offset: u64) -> Self {
@@ -120,7 +121,7 @@ impl FairnessKey {
     /// The lane for a redriven message of `key`.
     #[must_use]
     pub fn redrive_lane(key: Option<Self>) -> Self {
-        Self::shared(0).lane_of_kind(key)
+        Self::shared(LANES_PER_HALF).spread(key)
     }
 
     /// The names that the [`Hold`](crate::Hold) of a kind can have. Each is also the first of the kind's lanes.
@@ -128,10 +129,28 @@ impl FairnessKey {
         (1..=KIND_GROUPS).map(|number| Self::shared(number * LANES_PER_GROUP))
     }
 
-    /// The lane for a message of `key`, among those of the kind with this name.
+    /// The lane for a message of `key` that leaves the lane `from`, among those of the kind with this name.
     #[must_use]
-    pub fn lane_of_kind(self, key: Option<Self>) -> Self {
-        Self(self.0.saturating_add(key.map_or(0, |key| key.0.get() % LANES_PER_GROUP)))
+    pub fn lane_of_kind(self, key: Option<Self>, from: LaneKind) -> Self {
+        let is_redriven = matches!(from, LaneKind::Key(name) if name.is_redrive_lane());
+        let first = if is_redriven { Self(self.0.saturating_add(LANES_PER_HALF)) } else { self };
+        first.spread(key)
+    }
+
+    /// The lane of `key` in the half of a group that begins with this lane.
+    fn spread(self, key: Option<Self>) -> Self {
+        Self(self.0.saturating_add(key.map_or(0, |key| key.0.get() % LANES_PER_HALF)))
+    }
+
+    fn is_redrive_lane(self) -> bool {
+        let offset = self.0.get().checked_sub(FIRST_SHARED_LANE);
+        offset.is_some_and(|it| it / LANES_PER_GROUP <= KIND_GROUPS && it % LANES_PER_GROUP >= LANES_PER_HALF)
+    }
+
+    /// Whether this names one of the lanes of a held kind.
+    #[must_use]
+    pub fn is_lane_of_kind(self) -> bool {
+        self.is_shared_lane() && self.group_of_lane().is_some()
     }
 
     /// The lanes that belong to the group with this name.

@@ -70,6 +70,12 @@ impl Sample {
         let (index, is_waiting) = match peeked.state {
             MessageState::Ready | MessageState::Blocked => (0, true),
             MessageState::Retrying => (1, true),
+            // ListFailures counts a message that waits for another consumer in the same way.
+            MessageState::Scheduled
+                if peeked.delivery_state.as_ref().is_some_and(|it| it.unhandled().is_some()) =>
+            {
+                (1, true)
+            }
             MessageState::Scheduled => (2, false),
             MessageState::Leased => (3, false),
             MessageState::Dead => return,

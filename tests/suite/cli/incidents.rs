@@ -49,6 +49,11 @@ async fn a_pause_is_named_by_the_job_by_explain_and_by_the_counts() {
     run(&server, "queue resume q --kind mail:send").await.ok();
     assert!(json(&server, "message show q m-1").await["pause"].is_null());
     assert_eq!(next_body(&server).await, "held");
+
+    run(&server, "publish q odd --fairness-key a\tb").await.ok();
+    run(&server, "queue pause q --fairness-key a\tb").await.ok();
+    let text = run(&server, "explain q 3").await.ok();
+    assert!(text.contains(r"bbq queue resume q --fairness-key=$'a\tb'"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,7 +81,7 @@ async fn a_hold_that_cannot_work_is_refused_with_a_remedy() {
         client.update_hold(pause(number)).await.unwrap();
     }
     let error = client.update_hold(pause(100)).await.unwrap_err().to_string();
-    assert!(error.contains("100 kinds"), "{error}");
+    assert!(error.contains("limit of 100 paused or throttled kinds"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,7 +183,7 @@ async fn a_job_that_waits_for_another_worker_shows_with_its_reason() {
     let server = Server::start().await;
     let client = server.client().await;
     run(&server, "queue create q").await.ok();
-    run(&server, "publish q new --id j").await.ok();
+    run(&server, "publish q new --id j --kind mail").await.ok();
     let received = client.receive("q", 1, Duration::from_secs(20), None).await.unwrap();
     let mut snooze = Nack::snooze(Duration::from_secs(3600));
     snooze.reason = "unknown field `locale`".into();
@@ -189,6 +194,7 @@ async fn a_job_that_waits_for_another_worker_shows_with_its_reason() {
         assert!(text.contains("unknown field `locale`"), "{line}: {text}");
     }
     assert_eq!(json(&server, "message show q j").await["attempts"], 0);
+    assert_eq!(json(&server, "backlog q").await["retrying"], 1);
     let metric =
         async || server.metric(r#"bbq_queue_unhandled_total{queue="q"}"#).await.filter(|&it| it > 0.0);
     bbq_harness::eventually("the metric", metric).await;

@@ -43,7 +43,7 @@ async fn the_commands_for_an_incident_end_with_the_corrected_job() {
     let script: String = blocks(&page, "run").iter().map(|block| block.text.as_str()).collect();
     let shell = DocShell::start().await;
     let output = shell.run(&format!("{INCIDENT}\n{script}\nbbq subscribe jobs --count 1"), &[]).await.ok();
-    assert!(output.ends_with("{\"to\": \"ada@example.org\"}\n"), "{output}");
+    assert!(output.ends_with("{\"args\": [\"ada@example.org\"]}\n"), "{output}");
 }
 
 /// The other tests replace the address, so this one checks the documented defaults.

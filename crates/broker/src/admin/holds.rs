@@ -46,28 +46,6 @@ impl HoldView {
     }
 }
 
-/// The totals of a queue's holds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HoldCounts {
-    /// The kinds and keys that are paused.
-    pub pauses: u32,
-    /// The kinds and keys that have a rate of their own.
-    pub rates: u32,
-    /// See [`Queue::paused_count`].
-    pub paused_messages: u64,
-}
-
-impl HoldCounts {
-    pub(crate) fn of(queue: &Queue, now: Timestamp) -> Self {
-        let mut counts = Self { paused_messages: queue.paused_count(now), ..Self::default() };
-        for (_, hold) in queue.holds() {
-            counts.pauses += u32::from(hold.pause_at(now).is_some());
-            counts.rates += u32::from(hold.rate.is_some());
-        }
-        counts
-    }
-}
-
 /// The holds that are in force, kinds first, in the order of their texts.
 pub(crate) fn list(queue: &Queue, now: Timestamp) -> Vec<HoldView> {
     let in_force = queue.holds().filter(|(_, hold)| hold.is_in_force(now));

@@ -131,11 +131,12 @@ impl<'a> Groups<'a> {
             return Verdict::Lease;
         }
         if let Some(kind) = kind.filter(|&kind| self.wait_of(kind).is_some()) {
-            return Verdict::SetAside(kind.lane_of_kind(key));
+            return Verdict::SetAside(kind.lane_of_kind(key, lane.kind));
         }
         let Some(key) = key else { return Verdict::Lease };
         let is_in_lane_of_rated_kind = kind.is_some_and(|kind| {
-            lane.kind == LaneKind::Key(kind.lane_of_kind(Some(key))) && self.queue.rate_of(kind).is_some()
+            matches!(lane.kind, LaneKind::Key(name) if name.group_of_lane() == Some(kind))
+                && self.queue.rate_of(kind).is_some()
         });
         match self.wait_of(key) {
             // The number of paused keys is bounded, so each gets its own lane.

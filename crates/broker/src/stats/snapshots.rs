@@ -27,12 +27,12 @@ use super::activity::Activity;
 use super::latency::{QueueLatency, delay_of, first_ready_at};
 use super::removals::{RemovalReason, UNROUTABLE};
 use crate::accounts::DiskUse;
-use crate::admin::holds::HoldCounts;
 use crate::clock::ClockView;
 use crate::cron::status::{OverrunRow, ScheduleMetrics};
 use crate::error::BrokerError;
 use crate::state::State;
 use crate::types::CircuitView;
+use crate::types::HoldCounts;
 
 /// The minimum time between the starts of two snapshots, and hence the shortest watch interval.
 const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);

@@ -7,53 +7,11 @@
 //! - A kind keeps its hold, and so its name, while messages wait in its lanes. A name that is free therefore has
 //!   no lanes, and a second pause of a kind moves no message again.
 
-use std::collections::BTreeMap;
-
 use bbq_types::{ArrivalTime, FairnessKey, Group, Hold, HoldRow, RateBucket, RateLimit, Timestamp};
 
+use super::hold_index::Holds;
 use super::state::Queue;
 use crate::memory::{HOLD_BYTES, RATE_BUCKET_BYTES, RATE_KEY_BYTES};
-
-#[derive(Debug, Default, Hash)]
-pub(super) struct Holds {
-    by_name: BTreeMap<FairnessKey, Hold>,
-    /// The name of each kind in `by_name`.
-    kinds: BTreeMap<String, FairnessKey>,
-    /// The number of holds that have a rate.
-    rates: usize,
-    /// No bucket is empty.
-    buckets: BTreeMap<u16, RateBucket>,
-    /// The number of arrival times in all buckets.
-    arrivals: usize,
-}
-
-impl Holds {
-    fn set_hold(&mut self, name: FairnessKey, hold: Option<Hold>) {
-        if let Some(old) = self.by_name.remove(&name) {
-            self.rates -= usize::from(old.rate.is_some());
-            if let Group::Kind(kind) = &old.group {
-                self.kinds.remove(kind);
-            }
-        }
-        let Some(hold) = hold else { return };
-        self.rates += usize::from(hold.rate.is_some());
-        if let Group::Kind(kind) = &hold.group {
-            self.kinds.insert(kind.clone(), name);
-        }
-        self.by_name.insert(name, hold);
-    }
-
-    fn update_bucket<T>(&mut self, number: u16, update: impl FnOnce(&mut RateBucket) -> T) -> T {
-        let bucket = self.buckets.entry(number).or_default();
-        self.arrivals -= bucket.entries().len();
-        let result = update(bucket);
-        self.arrivals += bucket.entries().len();
-        if bucket.entries().is_empty() {
-            self.buckets.remove(&number);
-        }
-        result
-    }
-}
 
 impl Queue {
     /// The holds with their names. Some may no longer be [in force](Hold::is_in_force).

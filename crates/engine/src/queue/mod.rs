@@ -11,6 +11,7 @@
 mod age;
 mod delay;
 mod flow_control;
+mod hold_index;
 mod holds;
 mod indexes;
 mod lane_index;

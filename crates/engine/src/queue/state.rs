@@ -14,7 +14,7 @@ use bbq_types::{
 };
 
 use super::age::{self, AgeGroup, AgeKey, OldestWaiting};
-use super::holds::Holds;
+use super::hold_index::Holds;
 use super::indexes::{OrderingKeys, Pages, Tombstones};
 use super::lane_index::{LaneEntry, Lanes};
 use crate::boxed_map::BoxedMap;

@@ -2793,7 +2793,7 @@ type Backlog struct {
 	OrderingKey string `protobuf:"bytes,3,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
 	// The number of messages that are ready or blocked.
 	Ready uint64 `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
-	// The number of messages that wait for the backoff after a failed attempt.
+	// The number of messages that wait for the backoff after a failed attempt, or for another consumer.
 	Retrying uint64 `protobuf:"varint,5,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	// The number of messages that wait for a delay or a snooze.
 	Scheduled uint64 `protobuf:"varint,6,opt,name=scheduled,proto3" json:"scheduled,omitempty"`

@@ -142,7 +142,9 @@ fn flag_of(group: &Group) -> String {
         Group::Kind(kind) => ("kind", kind),
         Group::Key { text, .. } => ("fairness-key", text),
     };
-    // An explanation is one line.
-    let text = text.replace(char::is_control, "?");
-    format!("--{flag}={}", shlex::try_quote(&text).unwrap_or_default())
+    if text.contains(char::is_control) {
+        // An explanation is one line.
+        return format!("--{flag}=$'{}'", text.as_bytes().escape_ascii());
+    }
+    format!("--{flag}={}", shlex::try_quote(text).unwrap_or_default())
 }

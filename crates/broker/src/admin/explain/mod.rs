@@ -9,10 +9,10 @@ mod limits;
 mod route;
 
 use bbq_api::proto::BlockedReason as Reason;
-use bbq_engine::{FailureKind, Queue, Removals};
+use bbq_engine::{FailureKind, Queue};
 use bbq_types::{
     DeliveryState, DeliveryStatus, Failure, FairnessKey, LEASE_DEFAULT, Lane, LaneKind, Lease, LeaseOwner,
-    LeaseOwnerId, LimitExceeded, Millis, OrderingKey, Priority, QueueName, Sequence, Timestamp,
+    LeaseOwnerId, Millis, OrderingKey, Priority, QueueName, Sequence, Timestamp,
 };
 
 pub use self::route::RouteExplanation;
@@ -28,8 +28,6 @@ use crate::stats::recent::{QueueEvent, RecentPast};
 const TRACKED_SCAN_MAX: usize = 4096;
 /// The number of failures without an ack from which a queue counts as failing.
 const FAILING_STREAK_MIN: u64 = 3;
-/// The most queues or bindings that an explanation names.
-const NAMES_MAX: usize = 10;
 const CRASH_ADVICE: &str =
     "Find out why the workers died before you start them again: check their logs and memory limits.";
 
@@ -92,7 +90,7 @@ impl Explainer<'_> {
     }
 
     fn with_fullness(&self, mut explained: Explanation) -> Explanation {
-        let Some(exceeded) = fullness(self.state, self.queue) else { return explained };
+        let Some(exceeded) = route::fullness(self.state, self.queue) else { return explained };
         let setting = exceeded.unit.setting();
         let summary = format!(
             "Queue {} is full and rejects publishes: it holds {}, and {setting} is {}.",
@@ -658,7 +656,11 @@ impl Explainer<'_> {
     }
 
     fn load_advice(&self) -> String {
-        format!("Start more workers, or see what they are processing: `bbq leases {}`.", self.name())
+        let name = self.name();
+        format!(
+            "Start more workers, or see what they are processing: `bbq leases {name}`. `bbq backlog {name}` shows \
+             whose messages wait."
+        )
     }
 
     fn describe_attempt_limit(&self) -> String {
@@ -731,12 +733,6 @@ pub(crate) fn explain_missing(
 /// The subject of a sentence about one message or, given `None`, about the queue.
 fn subject(target: Option<ExplainTarget>) -> String {
     target.map_or_else(|| "The next message".to_owned(), |target| format!("Message {}", target.sequence))
-}
-
-/// The limit that makes a queue reject publishes now.
-fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
-    let bytes = state.statistics().activity(queue.record().id).rejected_bytes.max(1);
-    queue.rejection(&Removals::default(), 1, bytes).filter(|exceeded| exceeded.current > 0)
 }
 
 fn latest_failure(queue: &Queue) -> Option<(Sequence, &Failure)> {

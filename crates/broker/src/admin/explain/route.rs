@@ -1,12 +1,14 @@
 //! Explains where a topic would route a message, without publishing it.
 
-use bbq_engine::{COMPARISONS_MAX, RouteBudget, RouteError};
+use bbq_engine::{COMPARISONS_MAX, Queue, Removals, RouteBudget, RouteError};
 use bbq_types::{LimitExceeded, PackedAttributes, QueueName, QueueOrigin, RoutingKey, TopicName};
 
-use super::{NAMES_MAX, fullness};
 use crate::error::BrokerError;
 use crate::state::State;
 use crate::types::NamedBinding;
+
+/// The most queues or bindings that an explanation names.
+const NAMES_MAX: usize = 10;
 
 /// Where a topic would route a message.
 #[derive(Clone, Debug)]
@@ -53,4 +55,10 @@ pub(crate) fn explain_route(
         bindings: bindings.collect(),
         discards_unroutable,
     })
+}
+
+/// The limit that makes a queue reject publishes now.
+pub(super) fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
+    let bytes = state.statistics().activity(queue.record().id).rejected_bytes.max(1);
+    queue.rejection(&Removals::default(), 1, bytes).filter(|exceeded| exceeded.current > 0)
 }

@@ -77,6 +77,19 @@ fn a_paused_job_can_be_cancelled_replaced_and_expire() {
 }
 
 #[test]
+fn a_replacement_waits_only_for_its_own_kind() {
+    check(
+        "queue q
+         hold q %mail paused
+         publish q a%mail*x b%mail*y c%mail&k*z
+         receive q 10 -> none
+         publish q d%hook**x e%mail**y f&k**z
+         receive q 10 -> all of d#1 f#1
+         holds q -> %mail:1",
+    );
+}
+
+#[test]
 fn a_pause_ends_no_lease_but_holds_the_retry_and_a_delayed_job() {
     check(
         "queue q
@@ -273,6 +286,26 @@ fn a_redrive_holds_up_no_new_work() {
          redrive d -> ?
          publish q a
          serve q 10 a",
+    );
+}
+
+#[test]
+fn a_redrive_of_a_throttled_kind_takes_turns_with_its_new_jobs() {
+    check(
+        "queue d
+         queue q dead:d
+         publish q w{1..6}%mail&k
+         receive q 6 -> w{1..6}#1
+         nack dead w{1..6}#1
+         hold q %mail 1/1s
+         redrive d -> ?
+         serve q 10
+         publish q a%mail&k
+         receive q -> none
+         advance 1s
+         join q s
+         advance 1s
+         leased q a -> 1",
     );
 }
 

@@ -1343,7 +1343,7 @@ export type Backlog = Message<"bbq.v1.Backlog"> & {
   ready: bigint;
 
   /**
-   * The number of messages that wait for the backoff after a failed attempt.
+   * The number of messages that wait for the backoff after a failed attempt, or for another consumer.
    *
    * @generated from field: uint64 retrying = 5;
    */
