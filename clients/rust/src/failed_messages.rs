@@ -21,7 +21,7 @@ pub struct Failures {
     /// The groups, largest first. Each has its latest examples: up to 3, or up to 50 if the selector has a
     /// `group_id`.
     pub groups: Vec<FailureGroup>,
-    /// The queue's dead-letter queue. Empty if it has none yet, or the caller may not manage it.
+    /// The queue's dead-letter queue. Empty if it has none yet, or the caller may not read it.
     pub dead_letter_queue: String,
 }
 

@@ -85,10 +85,12 @@ impl Sample {
             proto::Message::decode(peeked.message.content.message()).unwrap_or_default();
         tally.oldest = is_waiting.then(|| (peeked.message.first_published_at(), peeked.message.sequence, id));
         self.messages += 1;
-        let labels: [(fn(String) -> Label, String); 3] =
-            [(Label::Kind, kind), (Label::FairnessKey, fairness_key), (Label::OrderingKey, ordering_key)];
-        for (label, text) in labels.into_iter().filter(|(_, text)| !text.is_empty()) {
-            self.tallies.entry(label(text)).or_default().add(tally.clone(), 1.0);
+        for label in [Label::Kind(kind), Label::FairnessKey(fairness_key), Label::OrderingKey(ordering_key)] {
+            let (Label::Kind(text) | Label::FairnessKey(text) | Label::OrderingKey(text)) = &label;
+            if text.is_empty() {
+                continue;
+            }
+            self.tallies.entry(label).or_default().add(tally.clone(), 1.0);
         }
     }
 

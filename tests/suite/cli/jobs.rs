@@ -263,5 +263,5 @@ async fn failures_warns_of_dead_letters_that_the_token_may_not_see() {
     let profile = directory.path().join("narrow.toml");
     Profile { token, ..server.profile() }.save(&profile).unwrap();
     let stderr = Cli::new(&["failures", "q"]).profile(&profile).run().await.stderr;
-    assert!(stderr.contains("may not manage theirs"), "{stderr}");
+    assert!(stderr.contains("don't cover theirs"), "{stderr}");
 }

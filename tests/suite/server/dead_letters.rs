@@ -52,6 +52,8 @@ async fn a_message_out_of_attempts_is_dead_lettered_and_can_be_redriven() {
     );
     let mut attributes = dead_letters[1]["attributes"].clone();
     assert!(attributes["bbq-dead-letter-failed-at"].take().is_string() && failure["failed_at"].is_string());
+    let earlier = &dead_letters[1]["earlier_errors"][0];
+    let earlier = format!("{} nacked without a reason", earlier["failed_at"].as_str().unwrap());
     assert_eq!(
         attributes,
         json!({
@@ -59,6 +61,7 @@ async fn a_message_out_of_attempts_is_dead_lettered_and_can_be_redriven() {
             "bbq-dead-letter-attempts": "2", "bbq-dead-letter-sequence": "2",
             "bbq-dead-letter-error": "nacked without a reason", "bbq-dead-letter-peer": failure["peer"],
             "bbq-dead-letter-failed-at": null, "bbq-dead-letter-consumer": failure["consumer_name"],
+            "bbq-dead-letter-earlier-errors": earlier,
         })
     );
     assert_eq!(dead_letters[1]["body"], "two");
@@ -762,7 +765,8 @@ async fn a_redrive_with_a_target_moves_the_messages_of_the_named_queue_unless_a_
     assert_eq!(output.ok(), "2 messages moved out of old\n");
     let dead_letters = server.run(&["redrive", "old", "--source", "old", "--target", "new"]).await.ok();
     assert_eq!(dead_letters, "1 message moved out of old.dead\n");
-    assert_eq!(server.run(&["subscribe", "new", "--count", "3"]).await.ok(), "a\nb\nm\n");
+    let moved = server.run(&["peek", "new", "--json"]).await.json();
+    assert_eq!(moved.iter().map(|it| &it["body"]).collect::<Vec<_>>(), ["a", "b", "m"]);
 
     for (args, problem) in [
         (&["old", "99"][..], "old.dead has no message 99"),

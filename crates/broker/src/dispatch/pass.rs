@@ -286,7 +286,7 @@ impl<'a> Pass<'a> {
         match (wait.end(), lane.kind) {
             (Some(until), LaneKind::Key(_)) => self.plan.sleeps.push((lane, until)),
             (Some(until), _) => {
-                self.plan.retry_at = Some(self.plan.retry_at.map_or(until, |at| at.min(until)))
+                self.plan.retry_at = Some(self.plan.retry_at.map_or(until, |at| at.min(until)));
             }
             (None, _) => {}
         }

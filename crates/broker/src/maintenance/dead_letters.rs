@@ -115,7 +115,7 @@ impl DeadLetters {
             // States that were fetched could be paged out again, so the read of their bodies follows at once.
             // It ignores the pressure on the store, which the fetch itself may have caused.
             Some((id, bodies)) if bodies.is_empty() => {
-                self.move_and_read(state, batch, pins, id, Pressure::None)?
+                self.move_and_read(state, batch, pins, id, Pressure::None)?;
             }
             Some((id, bodies)) => {
                 self.move_from(state, batch, id, &bodies);
