@@ -149,6 +149,7 @@ fn the_checksums_of_the_consistency_check_never_change() {
         (21, 0x6c8a_66c9_1385_7019),
         (22, 0xdb4f_f662_dd2a_67da),
         (23, 0x9877_57f6_01a7_3e39),
+        (24, 0xffcc_c716_047c_7818),
     ];
     let sum_of = |version| {
         let mut sum = 0_u64;
