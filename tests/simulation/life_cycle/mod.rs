@@ -239,7 +239,7 @@ fn pauses_and_rates_hold_back_their_own_jobs_and_no_other() {
     const EVENTS: &[&str] =
         &["held by a pause", "held by the rate of a kind or key", "restarts with held messages"];
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
-    let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(6, ROUNDS)).div_ceil(2);
+    let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(10, ROUNDS)).div_ceil(2);
     let plan = |seed| plan_of(seed).with_holds(&mut SmallRng::seed_from_u64(seed));
     let mut log = Log::default();
     let failed: Vec<_> = (first..first + runs).filter(|&seed| !log.run(&plan(seed), seed)).collect();
