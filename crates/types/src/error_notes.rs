@@ -1,4 +1,4 @@
-//! What a message remembers beside its last failure: its earlier errors, and why no worker has started it.
+//! The notes that a message keeps beside its last failure: its earlier errors, and why no worker has started it.
 //!
 //! Invariant: the notes of a message have a fixed maximum size, however often the message fails.
 

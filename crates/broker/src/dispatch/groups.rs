@@ -49,7 +49,7 @@ pub(super) struct Membership {
     pub(super) key: Option<FairnessKey>,
 }
 
-/// What a pass does with a message.
+/// The decision of a pass about one message.
 #[derive(Clone, Copy)]
 pub(super) enum Verdict {
     Lease,

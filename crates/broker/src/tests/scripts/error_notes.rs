@@ -1,4 +1,4 @@
-//! What a message remembers beside its last failure.
+//! The earlier errors of a message, and the reason of a snooze.
 
 use crate::tests::interpreter::check;
 
