@@ -127,6 +127,10 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
             assert_eq!(first("groups")[0]["summary"], "no such address");
             assert_eq!((first("promoted"), first("deleted")), ("1".into(), "1".into()));
         }
+        "One kind or key" => {
+            assert_eq!(first("kinds")[0]["ready"], "1");
+            assert_eq!(first("holds")[0]["kind"], "invoice");
+        }
         "Schedules" => {
             assert_eq!(first("schedule")["nextRuns"].as_array().map(Vec::len), Some(3));
             assert_eq!(first("schedules")[0]["spec"]["paused"], true);
@@ -158,7 +162,7 @@ async fn run_session(tool: &str, transport: &str) {
     for (heading, printed) in &printed[2..] {
         check_section(transport, heading, printed);
     }
-    assert_eq!(printed.len(), 18, "a section has no block: {printed:?}");
+    assert_eq!(printed.len(), 19, "a section has no block: {printed:?}");
     assert_eq!(shell.server.run(&["queue", "list", "--json"]).await.ok(), "");
     assert_eq!(shell.server.run(&["topic", "list", "--json"]).await.ok(), "");
     let tokens = shell.server.run(&["token", "list", "--json"]).await.json();
