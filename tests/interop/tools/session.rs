@@ -105,6 +105,7 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
         "Dead letters" => {
             let attributes = &first("messages")[0]["message"]["attributes"];
             assert_eq!(attributes["bbq-dead-letter-reason"], "no such address");
+            assert_eq!(first("messages")[0]["earlierErrors"][0]["error"], "not now");
             assert_eq!(first("moved"), "1");
         }
         "A transaction" => {
@@ -147,8 +148,14 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
         "Clean up" => assert_eq!(first("purged"), "1"),
         other => panic!("no expectation for the section {other:?}"),
     }
-    // The reason of the session's own nack is shown in fields whose names end with `error`.
-    let rest = printed.replace("error\": \"no such address\"", "");
+    // The session's own failures are shown in fields whose names have `error`.
+    let mut rest = printed.replace("error\": \"no such address\"", "");
+    if heading == "Dead letters" {
+        for earlier in first("messages")[0]["earlierErrors"].as_array().unwrap() {
+            rest = rest.replace(&format!("error\": {}", earlier["error"]), "");
+        }
+        rest = rest.replace("\"earlierErrors\"", "").replace("\"bbq-dead-letter-earlier-errors\"", "");
+    }
     assert!(!rest.contains("\"failures\"") && !rest.contains("rror"), "{heading}: {printed}");
 }
 
