@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::argument::integer;
 use crate::connection::with_client;
 use crate::global_args::GlobalArgs;
-use crate::holds::{hold_json, hold_state};
+use crate::holds::{GROUPS_MAX, hold_json, hold_state};
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, print_stderr};
 use crate::record::{format_timestamp, json_object, text_json};
@@ -26,8 +26,6 @@ const COLUMNS: [Column; 10] = [
     Text("ID"),
     Text("STATE"),
 ];
-/// The most kinds, and keys, that the server lists.
-const GROUPS_MAX: u32 = 1000;
 
 #[derive(Debug, Args)]
 pub struct Backlog {
@@ -84,8 +82,12 @@ impl Backlog {
             }
         }
         for hold in holds {
-            let (kind, fairness_key) = (hold.kind.clone(), hold.fairness_key.clone());
-            let backlog = proto::Backlog { kind, fairness_key, ready: hold.waiting, ..Default::default() };
+            let backlog = proto::Backlog {
+                kind: hold.kind.clone(),
+                fairness_key: hold.fairness_key.clone(),
+                ready: hold.waiting,
+                ..Default::default()
+            };
             rows.push(row(&backlog, Some(&hold), estimated));
         }
         rows

@@ -14,7 +14,7 @@ use crate::record::{format_timestamp, json_object, text_json};
 use crate::settings::{format_rate, rate_json};
 
 /// The most kinds or keys that one call lists.
-const GROUPS_MAX: u32 = 1000;
+pub(super) const GROUPS_MAX: u32 = 1000;
 /// The most of them that a hint names.
 const GROUPS_NAMED_MAX: usize = 10;
 
@@ -50,7 +50,8 @@ impl GroupArgs {
     }
 
     fn into_request(self, queue: String) -> proto::UpdateHoldRequest {
-        let (kind, fairness_key) = (self.kind.unwrap_or_default(), self.fairness_key.unwrap_or_default());
+        let kind = self.kind.unwrap_or_default();
+        let fairness_key = self.fairness_key.unwrap_or_default();
         proto::UpdateHoldRequest { queue, kind, fairness_key, ..Default::default() }
     }
 
