@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bbq_api::proto;
 use bbq_raft::{ClusterStatus, ConfChange, NodeCommand};
-use bbq_types::ClusterVersion;
+use bbq_types::{ClusterVersion, Voters};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -204,8 +204,11 @@ impl service::ClusterControl for ClusterAdmin {
                     old_copy_address: self.0.peers.members.log.copy_of(node.id).unwrap_or_default(),
                 }
             };
-            let nodes = status.config.nodes.iter().map(node).collect();
+            let nodes: Vec<_> = status.config.nodes.iter().map(node).collect();
+            let voters = count_voters(&nodes);
             Ok(proto::GetClusterResponse {
+                tolerated_failures: u32::try_from(voters.tolerated_failures()).unwrap_or(u32::MAX),
+                tolerance: if nodes.is_empty() { String::new() } else { voters.to_string() },
                 nodes,
                 commit_index: status.commit_index,
                 disk_stalled: status.is_disk_stalled,
@@ -250,6 +253,15 @@ async fn run_to_completion<T: Send + 'static>(
     change: impl Future<Output = Result<T, ClusterError>> + Send + 'static,
 ) -> Result<T, ClusterError> {
     tokio::spawn(change).await.map_err(|_| ClusterError::Unavailable("the server is shutting down".into()))?
+}
+
+fn count_voters(nodes: &[proto::ClusterNode]) -> Voters {
+    let voters = nodes.iter().filter(|node| node.role() != proto::NodeRole::Learner);
+    let total = voters.clone().count();
+    let is_healthy = |node: &&proto::ClusterNode| {
+        node.reachable && !(node.disk_stalled || node.disk_low || node.catching_up)
+    };
+    Voters { total, healthy: voters.filter(is_healthy).count(), learners: nodes.len() - total }
 }
 
 /// Both parts have the sign of `ms`, as `google.protobuf.Duration` requires.

@@ -26,7 +26,7 @@ macro_rules! methods {
 }
 
 /// Every RPC, with its required permissions.
-pub(super) const METHODS: [RequiredPermissions; 61] = methods! {
+pub(super) const METHODS: [RequiredPermissions; 62] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" "Heartbeat" }
@@ -40,7 +40,7 @@ pub(super) const METHODS: [RequiredPermissions; 61] = methods! {
         MANAGE_TO_CHANGE { "UpdateQueue" }
         READ {
             "PeekMessages" "ListLeases" "ExplainDelivery" "ListConsumers" "ListFailures" "ListOutcomes"
-            "ListHolds" "ListBacklogs" "GetSchedule" "ListSchedules"
+            "CountMessages" "ListHolds" "ListBacklogs" "GetSchedule" "ListSchedules"
         }
         MANAGE {
             "CreateQueue" "DeleteQueue" "PurgeQueue" "DeleteMessages" "PromoteMessages" "RedriveMessages" "UpdateHold"
@@ -63,7 +63,8 @@ pub(super) const GET_MESSAGE: &str = "/bbq.v1.QueueService/GetMessage";
 pub(super) const CANCEL_MESSAGE: &str = "/bbq.v1.QueueService/CancelMessage";
 
 /// The audited RPCs that only read: those that reveal tokens, or a message without consuming it.
-pub(super) const READS: [&str; 5] = [
+pub(super) const READS: [&str; 6] = [
+    "/bbq.v1.AdminService/CountMessages",
     "/bbq.v1.AdminService/ListOutcomes",
     "/bbq.v1.AdminService/ListFailures",
     "/bbq.v1.AdminService/PeekMessages",

@@ -4,7 +4,10 @@
 //! call elsewhere and goes on. Idempotency does not make it harmless: a late DeleteQueue would delete the queue
 //! that the client has created since.
 //!
-//! The table is in the leader's memory only, and has an entry only for calls that were repeated.
+//! A browser resends a request by itself if a reused connection breaks before the answer. The web page therefore marks
+//! each change as the only attempt of its call, and a second arrival is refused.
+//!
+//! The table is in the leader's memory only, and has an entry only for calls that were repeated or are marked so.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
@@ -16,6 +19,8 @@ use tonic::metadata::MetadataMap;
 
 /// The header `ID.NUMBER`: a random id of the call, and the number of the attempt, from 1.
 const ATTEMPT_HEADER: &str = "bbq-attempt";
+/// The header's `NUMBER` for a call that must not run twice.
+const ONLY_ATTEMPT: &str = "only";
 /// How many repeated calls are remembered. Beyond it, the caller with the most loses its oldest.
 const REPEATED_CALLS_MAX: usize = 10_000;
 
@@ -37,15 +42,21 @@ impl Attempts {
     /// a request can also be held up between its headers and its body.
     ///
     /// # Errors
-    /// `ATTEMPT_SUPERSEDED` if `caller` has sent a later attempt, and `INVALID_FIELD` for a malformed header.
+    /// `ATTEMPT_SUPERSEDED` if `caller` has sent a later attempt or the same only attempt, and `INVALID_FIELD` for a malformed header.
     pub(super) fn admit(&self, caller: &str, headers: &MetadataMap) -> Result<(), Status> {
         let Some(header) = headers.get(ATTEMPT_HEADER) else { return Ok(()) };
         let (id, number) = header.to_str().ok().and_then(parse).ok_or_else(|| {
-            InvalidField::new(ATTEMPT_HEADER, "must be a random ID, a dot, and the attempt's number from 1")
+            InvalidField::new(
+                ATTEMPT_HEADER,
+                "must be a random ID, a dot, and the attempt's number from 1 or `only`",
+            )
         })?;
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = table.hasher.hash_one((caller, id));
         let latest = table.latest.get(&key).copied().unwrap_or(1);
+        if number == u64::MAX && latest == u64::MAX {
+            return Err(status::only_attempt_repeated());
+        }
         if number < latest {
             return Err(status::attempt_superseded(number, latest));
         }
@@ -74,9 +85,11 @@ impl Table {
     }
 }
 
+/// The only attempt of a call is also its last, so it has the highest number.
 fn parse(header: &str) -> Option<(&str, u64)> {
     let (id, number) = header.rsplit_once('.')?;
-    Some((id, number.parse().ok()?)).filter(|&(id, number)| !id.is_empty() && number > 0)
+    Some((id, if number == ONLY_ATTEMPT { u64::MAX } else { number.parse().ok()? }))
+        .filter(|&(id, number)| !id.is_empty() && number > 0)
 }
 
 #[cfg(test)]
@@ -87,6 +100,15 @@ mod tests {
         let mut headers = MetadataMap::new();
         headers.insert(ATTEMPT_HEADER, header.parse().unwrap());
         attempts.admit(caller, &headers).is_ok()
+    }
+
+    #[test]
+    fn an_only_attempt_is_admitted_once() {
+        let attempts = Attempts::default();
+        assert!(is_admitted(&attempts, "ann", "a.only"));
+        assert!(!is_admitted(&attempts, "ann", "a.only"));
+        assert!(is_admitted(&attempts, "ann", "b.only"));
+        assert!(is_admitted(&attempts, "bob", "a.only"));
     }
 
     #[test]

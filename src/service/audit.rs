@@ -153,6 +153,7 @@ pub(super) fn selector(selector: &proto::MessageSelector) -> String {
         if selector.fairness_key.is_empty() { "" } else { "fairness key" }.to_owned(),
         if selector.ordering_key.is_empty() { "" } else { "ordering key" }.to_owned(),
         if selector.failed { "failed" } else { "" }.to_owned(),
+        selector.dead_letter.map_or_default(|wanted| format!("dead_letter={wanted}")),
     ])
 }
 

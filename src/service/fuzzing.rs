@@ -29,7 +29,7 @@ use super::tokens::{Tokens, now};
 use super::{Caller, RequestLimits, Services};
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
-const CALLS: [&str; 49] = [
+const CALLS: [&str; 50] = [
     "QueueService/Publish",
     "QueueService/Ack",
     "QueueService/Nack",
@@ -79,6 +79,7 @@ const CALLS: [&str; 49] = [
     "AdminService/UpdateHold",
     "AdminService/ListHolds",
     "AdminService/ListBacklogs",
+    "AdminService/CountMessages",
 ];
 
 /// The prefix of the names on which the restricted caller has no permission.

@@ -175,7 +175,13 @@ async fn a_caller_that_awaits_the_outcome_ends_the_wait_of_the_ack() {
     let content = Content::new(&Envelope { id: Some(id), ..Envelope::default() }, b"");
     let server = Server::with(QueueSettings::default(), vec![content]).await;
     let (_stream, receipt) = server.take(1, None).await;
-    let job = JobRef { queue: queue(), id: String::new(), hash: id.hash, only_if_published_by: None };
+    let job = JobRef {
+        queue: queue(),
+        id: String::new(),
+        hash: id.hash,
+        only_if_published_by: None,
+        only_if_sequence: None,
+    };
     let (_, changed) = server.handle.job(job.clone(), Some(WaitFor::Outcome)).await.unwrap();
     let ack = server.ack(receipt, None);
     _ = changed.unwrap().await;

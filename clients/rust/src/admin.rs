@@ -17,6 +17,19 @@ pub struct Responses<T> {
     is_heartbeat: fn(&T) -> bool,
 }
 
+fn update_request(
+    name: &str,
+    settings: proto::QueueSettings,
+    mask: Vec<String>,
+) -> proto::UpdateQueueRequest {
+    proto::UpdateQueueRequest {
+        name: name.to_owned(),
+        settings: Some(settings),
+        update_mask: Some(prost_types::FieldMask { paths: mask }),
+        ..Default::default()
+    }
+}
+
 impl Client {
     /// Creates a queue. Succeeds if it already exists with the same settings.
     ///
@@ -124,7 +137,7 @@ impl Client {
         settings: proto::QueueSettings,
         mask: Vec<String>,
     ) -> Result<proto::Queue, Error> {
-        self.send_update_queue(name, settings, mask, false).await
+        self.update_queue_from(update_request(name, settings, mask)).await
     }
 
     /// A dry run of [`Client::update_queue`]: returns the same result, but changes nothing.
@@ -137,24 +150,25 @@ impl Client {
         settings: proto::QueueSettings,
         mask: Vec<String>,
     ) -> Result<proto::Queue, Error> {
-        self.send_update_queue(name, settings, mask, true).await
+        let request =
+            proto::UpdateQueueRequest { validate_only: true, ..update_request(name, settings, mask) };
+        self.update_queue_from(request).await
     }
 
-    async fn send_update_queue(
+    /// A dry run of [`Client::update_queue`] that counts the messages and outcomes which the new settings would
+    /// delete. A server of release 0.1.0 counts none.
+    ///
+    /// # Errors
+    /// Those of [`Client::update_queue`].
+    pub async fn side_effects(
         &self,
         name: &str,
         settings: proto::QueueSettings,
         mask: Vec<String>,
-        validate_only: bool,
-    ) -> Result<proto::Queue, Error> {
-        let request = proto::UpdateQueueRequest {
-            name: name.to_owned(),
-            settings: Some(settings),
-            update_mask: Some(prost_types::FieldMask { paths: mask }),
-            validate_only,
-            ..Default::default()
-        };
-        self.update_queue_from(request).await
+    ) -> Result<proto::SideEffects, Error> {
+        let request =
+            proto::UpdateQueueRequest { validate_only: true, ..update_request(name, settings, mask) };
+        Ok(call!(self.rpc, admin_service, update_queue, request).await?.side_effects.unwrap_or_default())
     }
 
     /// Like [`Client::update_queue`], with every field of the request, such as `labels` and `remove_labels`.
@@ -218,6 +232,21 @@ impl Client {
         };
         let response = call!(self.rpc, admin_service, peek_messages, request).await?;
         Ok(Page { items: response.messages, next_page_token: response.next_page_token })
+    }
+
+    /// Counts the messages that match `selector` in one part of the queue. Add up the pages.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a queue, and those of any call.
+    pub async fn count_messages(
+        &self,
+        queue: &str,
+        selector: proto::MessageSelector,
+        page_token: String,
+    ) -> Result<proto::CountMessagesResponse, Error> {
+        let request =
+            proto::CountMessagesRequest { queue: queue.to_owned(), selector: Some(selector), page_token };
+        call!(self.rpc, admin_service, count_messages, request).await
     }
 
     /// One page of the queue's leases, sorted by sequence, each with its consumer, start and deadline.

@@ -131,6 +131,7 @@ impl MergedGroups {
             let merged = self.by_id.entry(group.id.clone()).or_default();
             (merged.id, merged.summary) = (group.id, group.summary);
             merged.retrying += group.retrying;
+            merged.unhandled += group.unhandled;
             merged.dead += group.dead;
             merged.examples.extend(group.examples);
             merged.examples.sort_by_key(|example| {
@@ -161,7 +162,14 @@ mod tests {
             ..Default::default()
         };
         let examples = failed_at.iter().map(example).collect();
-        FailureGroup { id: id.to_owned(), summary: format!("error {id}"), retrying, dead, examples }
+        FailureGroup {
+            id: id.to_owned(),
+            summary: format!("error {id}"),
+            retrying,
+            dead,
+            examples,
+            unhandled: 0,
+        }
     }
 
     #[test]

@@ -147,7 +147,7 @@ impl Client {
     /// # Errors
     /// Those of [`Client::get_message`].
     pub async fn cancel_message(&self, queue: &str, id: &str) -> Result<Cancellation, Error> {
-        let request = proto::CancelMessageRequest { queue: queue.to_owned(), id: id.to_owned() };
+        let request = proto::CancelMessageRequest { queue: queue.to_owned(), id: id.to_owned(), sequence: 0 };
         let response = call!(self.rpc, queue_service, cancel_message, request).await?;
         Ok(Cancellation { result: response.result(), status: require_field(response.status)? })
     }

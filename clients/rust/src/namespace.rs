@@ -48,7 +48,7 @@ macro_rules! unnamed {
 named_by!(queue: SubscribeRequest, ReceiveRequest, AckRequest, NackRequest, ExtendRequest, HeartbeatRequest);
 named_by!(queue: PeekMessagesRequest, ListLeasesRequest, ListConsumersRequest, DeleteMessagesRequest);
 named_by!(queue: PromoteMessagesRequest, RedriveMessagesRequest, GetStatsHistoryRequest);
-named_by!(queue: ListFailuresRequest, ListSchedulesRequest);
+named_by!(queue: CountMessagesRequest, ListFailuresRequest, ListSchedulesRequest);
 named_by!(queue: GetMessageRequest, CancelMessageRequest, ListOutcomesRequest);
 named_by!(queue: UpdateHoldRequest, ListHoldsRequest, ListBacklogsRequest);
 named_by!(name: CreateScheduleRequest, GetScheduleRequest, UpdateScheduleRequest, DeleteScheduleRequest);

@@ -243,7 +243,7 @@ reasons! {
         "A stream without a session or a `lease_duration` kept its last message beyond the `processing_timeout`, or else 30 minutes."
             => "Subscribe again. Ack or nack every delivery, and raise `processing_timeout` for longer jobs.";
     AttemptSuperseded = "ATTEMPT_SUPERSEDED", Aborted, No, None, [],
-        "An attempt with the same ID and a higher number in `bbq-attempt` has arrived first."
+        "An attempt with the same ID and a higher number in `bbq-attempt` has arrived first. A repeated `only` attempt gets this error with `applied` set to `unknown`."
             => "Use the answer to that attempt. Give each call a new ID.";
     UploadStalled = "UPLOAD_STALLED", Aborted, No, Some(200), [],
         "No request data arrived for `limits.upload_idle_ms`." => "Send the request again.";

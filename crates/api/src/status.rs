@@ -186,6 +186,13 @@ pub fn attempt_superseded(number: u64, latest: u64) -> Status {
     ))
 }
 
+#[must_use]
+pub fn only_attempt_repeated() -> Status {
+    let message =
+        "this request has arrived before, and was not run again; the first answer may have been lost";
+    Reason::AttemptSuperseded.error(message).maybe_applied().into()
+}
+
 pub fn too_many_reads(caller: &str) -> Status {
     let message =
         format!("{caller} has too many concurrent calls that read topics or messages; retry shortly");

@@ -16,13 +16,12 @@ use serde_json::{Map, Value, json};
 
 use crate::connection::with_client;
 use crate::declaration::{Declaration, DeclaredQueue, DeclaredTopic};
-use crate::deletion::{Consent, Intent, deletes, of_queue};
+use crate::deletion::{Consent, Intent, deletes, of_queue, phrases};
 use crate::global_args::GlobalArgs;
 use crate::output::Output;
 use crate::record::unquoted;
 use crate::schedule::{SpecArgs, changed_fields, default_spec, spec_json};
 use crate::settings::{merge_parts, parts_as_flags, settings_json, with_defaults};
-use crate::side_effects::SideEffects;
 
 /// `--dry-run` found differences. The process exits with code 3 and prints no error.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +64,7 @@ struct ApplyStep {
     changes: Vec<Change>,
     /// The further changes that `--prune` would make.
     undeclared: Vec<Change>,
-    side_effects: SideEffects,
+    side_effects: proto::SideEffects,
 }
 
 enum Operation {
@@ -119,7 +118,7 @@ impl Apply {
     async fn confirm_deletions(&self, steps: &[ApplyStep]) -> Result<()> {
         let mut effects = Vec::new();
         for step in steps {
-            effects.extend(step.side_effects.phrases().iter().map(|effect| of_queue(effect, &step.name)));
+            effects.extend(phrases(&step.side_effects).iter().map(|effect| of_queue(effect, &step.name)));
         }
         let intent = if effects.is_empty() { Intent::Named } else { Intent::SideEffect };
         for kind in ["binding", "schedule"] {
@@ -160,10 +159,8 @@ async fn plan(client: &Client, declaration: Declaration, undeclared: Undeclared)
         existing_queues.extend(existing.as_ref().map(|queue| queue.name.clone()));
         let mut step =
             queue_step(queue, existing.as_ref().and_then(|queue| queue.settings.as_ref()), undeclared);
-        if let (Some(existing), Operation::UpdateQueue(settings)) = (&existing, &step.operation) {
-            let counted = SideEffects::of(client, existing, settings, &step.update_mask()).await;
-            step.side_effects = counted.with_context(|| format!("queue {}", step.name))?;
-        }
+        step.side_effects =
+            step.count_side_effects(client).await.with_context(|| format!("queue {}", step.name))?;
         steps.push(step);
     }
     if !topics.is_empty() {
@@ -417,8 +414,21 @@ impl ApplyStep {
             operation,
             changes: Vec::new(),
             undeclared: Vec::new(),
-            side_effects: SideEffects::default(),
+            side_effects: proto::SideEffects::default(),
         }
+    }
+
+    async fn count_side_effects(&self, client: &Client) -> Result<proto::SideEffects, Error> {
+        let Operation::UpdateQueue(settings) = &self.operation else { return Ok(Default::default()) };
+        let mut mask = self.update_mask();
+        // A new dead-letter queue deletes nothing, and may be valid only after an earlier step.
+        if !settings.dead_letter_queue.is_empty() {
+            mask.retain(|field| field != SettingsField::DeadLetterQueue.name());
+        }
+        if mask.is_empty() {
+            return Ok(Default::default());
+        }
+        client.side_effects(&self.name, settings.clone(), mask).await
     }
 
     /// Validates this step on the server without applying it.
@@ -538,7 +548,7 @@ impl ApplyStep {
                 false => format!("\n  ? {name}: {current} (not in the file; --prune makes it {default})"),
             };
         }
-        for effect in self.side_effects.phrases() {
+        for effect in phrases(&self.side_effects) {
             text += &format!("\n  ! {effect}");
         }
         text

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bbq_client::proto::{self, NodeRole};
+use bbq_types::Voters;
 use bbq_types::notation::duration;
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
@@ -182,7 +183,7 @@ fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Resu
             print_stderr(line);
         }
         if status.inconsistency.is_empty() {
-            print_stderr(describe_tolerance(status));
+            print_stderr(voters(status));
         } else {
             print_stderr(&status.inconsistency);
         }
@@ -329,7 +330,7 @@ fn pending_condition(status: &proto::GetClusterResponse, required_index: u64) ->
     if status.nodes.iter().any(|node| node.unverified) {
         return Some("the comparison of the nodes' states".to_owned());
     }
-    (failure_tolerance(status).0 == 0).then(|| "more voters".to_owned())
+    (voters(status).tolerated_failures() == 0).then(|| "more voters".to_owned())
 }
 
 fn role_name(node: &proto::ClusterNode) -> &'static str {
@@ -386,30 +387,12 @@ fn node_json(node: &proto::ClusterNode, cluster_version: u32) -> serde_json::Map
     ])
 }
 
-/// Returns three counts: the further failures that the cluster tolerates, all voters, and healthy voters.
-fn failure_tolerance(status: &proto::GetClusterResponse) -> (usize, usize, usize) {
+fn voters(status: &proto::GetClusterResponse) -> Voters {
     let voters =
         status.nodes.iter().filter(|node| [NodeRole::Leader, NodeRole::Follower].contains(&node.role()));
     let total = voters.clone().count();
     let healthy = voters.filter(|node| describe_problem(node).is_none()).count();
-    (healthy.saturating_sub(total / 2 + 1), total, healthy)
-}
-
-/// Describes how many node failures the cluster tolerates.
-fn describe_tolerance(status: &proto::GetClusterResponse) -> String {
-    let (tolerance, total, healthy) = failure_tolerance(status);
-    let learners = status.nodes.len() - total;
-    match (tolerance, total) {
-        (0, 1) if learners == 1 => {
-            "1 voter and 1 learner: add a third node so that the cluster survives a failure".to_owned()
-        }
-        (0, 1) => "1 voter: add two more nodes so that the cluster survives a failure".to_owned(),
-        (0, _) => {
-            format!("{healthy} of {total} voters are healthy: the cluster cannot survive another failure")
-        }
-        (1, _) => "the cluster survives the failure of 1 node".to_owned(),
-        (tolerance, _) => format!("the cluster survives the failure of {tolerance} nodes"),
-    }
+    Voters { total, healthy, learners: status.nodes.len() - total }
 }
 
 #[cfg(test)]
@@ -476,10 +459,10 @@ mod tests {
     #[test]
     fn a_node_that_lags_or_has_a_stalled_disk_cannot_replace_a_failed_one() {
         let mut status = cluster(5, 0);
-        assert_eq!(failure_tolerance(&status).0, 2);
+        assert_eq!(voters(&status).tolerated_failures(), 2);
         status.nodes[1].catching_up = true;
-        assert_eq!(failure_tolerance(&status).0, 1);
+        assert_eq!(voters(&status).tolerated_failures(), 1);
         status.nodes[2].disk_stalled = true;
-        assert_eq!(failure_tolerance(&status).0, 0);
+        assert_eq!(voters(&status).tolerated_failures(), 0);
     }
 }

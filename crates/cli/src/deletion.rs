@@ -6,15 +6,14 @@
 use std::io::{self, IsTerminal as _};
 
 use anyhow::{Result, bail};
-use bbq_client::{Client, Error, MessageSelector, Page, PageRequest, proto};
+use bbq_client::{Client, MessageSelector, proto};
 use clap::Args;
 
 use crate::output::escape;
-use crate::pages::PAGE_MAX;
 use crate::record::count_with_noun;
 
 /// The count at which a scan stops.
-pub(super) const COUNT_MAX: u64 = 100_000;
+const COUNT_MAX: u64 = 100_000;
 
 #[derive(Debug, Args)]
 pub struct Consent {
@@ -73,9 +72,17 @@ impl Consent {
             return Ok(());
         }
         self.confirm(Intent::Named, async || {
-            let peek = async |page| client.peek_matching(queue, selector.clone(), page).await;
-            let count = count_items(peek, |_| Some(true)).await?;
-            Ok(Vec::from_iter(deletes_scanned(count, "message").map(|effect| of_queue(&effect, queue))))
+            let (mut count, mut token) = (0, String::new());
+            loop {
+                let page = client.count_messages(queue, selector.clone(), token).await?;
+                (count, token) = (count + page.count, page.next_page_token);
+                if token.is_empty() || count >= COUNT_MAX {
+                    break;
+                }
+            }
+            let effect =
+                if token.is_empty() { deletes(count, "message") } else { Some(at_least(count, "message")) };
+            Ok(Vec::from_iter(effect.map(|effect| of_queue(&effect, queue))))
         })
         .await
     }
@@ -86,39 +93,31 @@ pub(super) fn message_count(stats: &proto::QueueStats) -> u64 {
     stats.ready + stats.scheduled + stats.retrying + stats.leased + stats.blocked + stats.dead_letter_pending
 }
 
-/// Counts the items of a listing for which `is_deleted` is true, until it returns `None` or [`COUNT_MAX`] is reached.
-pub(super) async fn count_items<T>(
-    fetch_page: impl AsyncFn(PageRequest) -> Result<Page<T>, Error>,
-    is_deleted: impl Fn(&T) -> Option<bool>,
-) -> Result<u64, Error> {
-    let mut count = 0;
-    let mut token = String::new();
-    loop {
-        let page = fetch_page(PageRequest { size: PAGE_MAX, token }).await?;
-        for item in &page.items {
-            match is_deleted(item) {
-                Some(is_deleted) if count < COUNT_MAX => count += u64::from(is_deleted),
-                Some(_) | None => return Ok(count),
-            }
-        }
-        token = page.next_page_token;
-        if token.is_empty() {
-            return Ok(count);
-        }
-    }
-}
-
 /// `deletes 3 messages`, or `None` for a count of 0.
 pub(super) fn deletes(count: u64, noun: &str) -> Option<String> {
     (count > 0).then(|| format!("deletes {}", count_with_noun(count, noun)))
 }
 
-/// Like [`deletes`], for a count from [`count_items`].
-pub(super) fn deletes_scanned(count: u64, noun: &str) -> Option<String> {
-    if count < COUNT_MAX {
-        return deletes(count, noun);
+/// Like [`deletes`], for a count that has stopped early.
+fn at_least(count: u64, noun: &str) -> String {
+    if count == 0 {
+        return format!("may delete {noun}s");
     }
-    Some(format!("deletes at least {}", count_with_noun(count, noun)))
+    format!("deletes at least {}", count_with_noun(count, noun))
+}
+
+/// A phrase for each effect of new settings, such as `deletes 3 messages`.
+pub(super) fn phrases(effects: &proto::SideEffects) -> Vec<String> {
+    let proto::SideEffects { messages, excess_messages, outcomes, more_messages, more_outcomes } = *effects;
+    let excess = count_with_noun(excess_messages, "message");
+    [
+        if more_messages { Some(at_least(messages, "message")) } else { deletes(messages, "message") },
+        (excess_messages > 0).then(|| format!("lets publishes drop {excess} above the limit")),
+        if more_outcomes { Some(at_least(outcomes, "outcome")) } else { deletes(outcomes, "outcome") },
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 /// Adds the queue to a phrase that ends in what is deleted.

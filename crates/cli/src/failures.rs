@@ -189,7 +189,7 @@ fn table_cells(group: &proto::FailureGroup) -> [String; 6] {
 }
 
 fn group_text(group: &proto::FailureGroup) -> String {
-    let proto::FailureGroup { id, summary, retrying, dead, examples } = group;
+    let proto::FailureGroup { id, summary, retrying, dead, examples, .. } = group;
     let mut heading = format!("group {id}: {}\n{retrying} retrying, {dead} dead", escape(summary));
     if (examples.len() as u64) < retrying + dead {
         heading += &format!("; the latest {} follow", examples.len());

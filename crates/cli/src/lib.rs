@@ -40,7 +40,6 @@ mod selector;
 mod server_info;
 mod settings;
 mod settle;
-mod side_effects;
 mod subscribe;
 mod token;
 mod topic;

@@ -3,7 +3,7 @@
 use bbq_client::{Error, Page, PageRequest};
 
 /// The server's largest page size.
-pub(super) const PAGE_MAX: u32 = 1000;
+const PAGE_MAX: u32 = 1000;
 
 /// Fetches pages until it has `count` items. Returns them with the token of the next page, if any.
 pub(super) async fn collect_pages<T>(

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::argument::{attribute, check_one_value_per_key};
 use crate::connection::with_client;
 use crate::declaration::{Declaration, DeclaredQueue};
-use crate::deletion::{Consent, Intent, deletes, message_count, of_queue};
+use crate::deletion::{Consent, Intent, deletes, message_count, of_queue, phrases};
 use crate::global_args::GlobalArgs;
 use crate::holds::{GroupArgs, ThrottleArgs, warn_of_remaining_holds};
 use crate::output::Column::{self, Number, Text};
@@ -29,7 +29,6 @@ use crate::record::{
 use crate::settings::{
     SettingsArgs, check_complete, flag_names, has_parts, merge_parts, settings_json, split_into_flags,
 };
-use crate::side_effects::SideEffects;
 
 /// The columns of `list`. BLOCKED, TO DLQ (`dead_letter_pending`), WAITING KEYS, STATE and DESCRIPTION appear
 /// only if some queue has a value.
@@ -296,22 +295,21 @@ async fn confirm_deletion(
     consent.confirm(Intent::Named, effects).await
 }
 
-/// The deletions that an update would cause. Fails if the update deletes and is invalid, so that nobody confirms it in vain.
+/// The deletions that an update would cause. Fails if the update is invalid, so that nobody confirms it in vain.
 async fn update_effects(
     client: &Client,
     name: &str,
     settings: &proto::QueueSettings,
     mask: &[String],
 ) -> Result<Vec<String>> {
-    let queue = match client.get_queue(name).await {
-        Err(Error::NotFound(_)) => return Ok(Vec::new()),
-        queue => queue?,
-    };
-    let effects = SideEffects::of(client, &queue, settings, mask).await?.phrases();
-    if !effects.is_empty() {
-        client.check_update_queue(name, settings.clone(), mask.to_vec()).await?;
+    if mask.is_empty() {
+        return Ok(Vec::new());
     }
-    Ok(effects.iter().map(|effect| of_queue(effect, name)).collect())
+    let effects = match client.side_effects(name, settings.clone(), mask.to_vec()).await {
+        Err(Error::NotFound(_)) => return Ok(Vec::new()),
+        effects => effects?,
+    };
+    Ok(phrases(&effects).iter().map(|effect| of_queue(effect, name)).collect())
 }
 
 async fn create_queues_from_file(client: &Client, file: &Path, output: &mut Output) -> Result<()> {

@@ -85,6 +85,7 @@ impl SelectorArgs {
             Some(StateFlag::Dead) => proto::MessageState::Dead,
         };
         Ok(MessageSelector {
+            dead_letter: None,
             sequences: self.messages.clone(),
             state: state.into(),
             attributes: self.attributes.iter().cloned().collect(),

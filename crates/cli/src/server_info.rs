@@ -25,7 +25,7 @@ impl ServerInfoArgs {
 }
 
 fn print_server_info(server: proto::GetServerResponse, output: &mut Output) -> Result<()> {
-    let proto::GetServerResponse { version, limits, token_name, grants } = server;
+    let proto::GetServerResponse { version, limits, token_name, grants, .. } = server;
     let limits = limits.unwrap_or_default();
     let grants: Vec<_> = grants.iter().map(record::format_grant).collect();
     let text = format!(

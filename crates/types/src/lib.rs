@@ -39,6 +39,7 @@ mod sub_queue;
 mod time;
 mod topic;
 mod version;
+mod voters;
 
 pub use auth::{
     CertificateNames, CertificatePattern, InvalidCertificatePattern, Owner, Permission, SignedBy,
@@ -105,3 +106,4 @@ pub use topic::{
     RoutingError, RoutingKey, RoutingPattern, TopicName, TopicRecord, TopicSettings,
 };
 pub use version::{ClusterVersion, UnsupportedVersion};
+pub use voters::Voters;

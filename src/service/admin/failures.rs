@@ -9,7 +9,6 @@ use prost::Message as _;
 
 use crate::service::{digest, proto, wire};
 
-const SUMMARY_BYTES_MAX: usize = 200;
 const BODY_PREFIX_BYTES: usize = 256;
 
 /// Where a message is, relative to the queue that a request names.
@@ -62,44 +61,4 @@ pub(super) fn describe(mut peeked: PeekedMessage, place: Place, clock: &ClockVie
 
 pub(super) fn group_id(summary: &str) -> String {
     format!("{:016x}", digest::of_id(&[summary]) >> 64)
-}
-
-/// The first line of an error, with `*` for each word that has a digit or is a mail address. Status codes
-/// stay, because they tell errors apart.
-pub(super) fn summarize(error: &str) -> String {
-    let line = error.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
-    let is_separator = |c: char| c.is_whitespace() || "\"'`()[]{}<>,;:=/#".contains(c);
-    let mut summary = String::new();
-    let mut previous = String::new();
-    for piece in line.split_inclusive(is_separator) {
-        let word = piece.trim_end_matches(is_separator);
-        let follows_label =
-            ["http", "status", "code", "error", "errno"].iter().any(|label| previous.ends_with(label));
-        // SMTP and HTTP libraries often begin with the code.
-        let begins_with_code = summary.is_empty() && word.len() == 3 && word.starts_with(['4', '5']);
-        let is_status = word.len() <= 3 && follows_label || begins_with_code;
-        let varies = word.contains(|c: char| c.is_ascii_digit() || c == '@') && !is_status;
-        summary.push_str(if varies { "*" } else { word });
-        summary.push_str(&piece[word.len()..]);
-        if !word.is_empty() {
-            previous = word.to_ascii_lowercase();
-        }
-    }
-    summary.truncate(summary.floor_char_boundary(SUMMARY_BYTES_MAX));
-    summary
-}
-
-#[cfg(test)]
-mod tests {
-    use super::summarize;
-
-    #[test]
-    fn a_summary_hides_what_varies_and_keeps_status_codes() {
-        assert_eq!(summarize("\nNo order 4711 for 'ann@example.com'\n  at line 3"), "No order * for '*'");
-        assert_eq!(summarize("connect 10.0.0.7:5432: refused"), "connect *:*: refused");
-        assert_eq!(summarize("HTTP 503 from /users/12, status: 404"), "HTTP 503 from /users/*, status: 404");
-        assert_eq!(summarize("SMTPError: 450 try in 60 s"), "SMTPError: 450 try in * s");
-        assert_eq!(summarize("550 no mailbox 551"), "550 no mailbox *");
-        assert_eq!(summarize(&"é".repeat(300)).len(), 200);
-    }
 }

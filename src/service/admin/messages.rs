@@ -1,5 +1,5 @@
-//! `PeekMessages`, `ListFailures`, `DeleteMessages` and `PromoteMessages`: small actions on the scan of
-//! `selection`.
+//! `PeekMessages`, `CountMessages`, `ListFailures`, `DeleteMessages` and `PromoteMessages`: small actions on the
+//! scan of `selection`.
 //!
 //! Invariant: each step of a change is one journal entry, and stays applied if a later step fails.
 
@@ -11,8 +11,9 @@ use bbq_broker::{MessageState, PageRequest, PeekedMessage, SelectedMessage};
 use bbq_types::{DeliveryStatus, Sequence};
 use tonic::Status;
 
+use super::error_summary::summarize;
 use super::failures;
-use super::selection::{Cursor, STEP_BYTES_MAX, STEP_MESSAGES_MAX, Selector, Step};
+use super::selection::{Cursor, STEP_BYTES_MAX, STEP_MESSAGES_MAX, Selector, Step, source_of};
 use crate::service::caller::{Caller, Permission};
 use crate::service::proto::{self, SkipReason};
 use crate::service::status::InvalidField;
@@ -23,6 +24,8 @@ use crate::service::{Services, audit, validate, wire};
 pub(super) const CHANGES_MAX: u64 = 5000;
 const PEEK_PAGE_DEFAULT: u32 = 10;
 const GROUPS_MAX: usize = 100;
+/// A page of counts ends once it names this many source queues.
+const SOURCES_MAX: usize = 1000;
 /// The most pages that one step of a promotion searches for unselected messages.
 const PROMOTION_PAGES_MAX: usize = 32;
 
@@ -58,6 +61,28 @@ impl Services {
         Ok(proto::PeekMessagesResponse { next_page_token: scan.page_token(), ..response })
     }
 
+    pub(super) async fn count_selected(
+        mut self,
+        caller: &Caller,
+        request: proto::CountMessagesRequest,
+    ) -> Result<proto::CountMessagesResponse, Status> {
+        let (scope, selector) =
+            self.authorize_selector(caller, Permission::Read, &request.queue, request.selector)?;
+        let mut scan = self.scan(caller, scope, selector, Cursor::parse(&request.page_token)?).await?;
+        let mut response =
+            proto::CountMessagesResponse { start_page_token: scan.page_token(), ..Default::default() };
+        while response.dead_letters_by_source.len() < SOURCES_MAX
+            && let Some(step) = scan.step_within(&self, PAGE_SIZE_MAX as usize, PAGE_BYTES_MAX).await?
+        {
+            response.count += step.matches.len() as u64;
+            for source in step.matches.iter().filter_map(|peeked| source_of(peeked, &step.queue)) {
+                *response.dead_letters_by_source.entry(source.to_string()).or_default() += 1;
+            }
+        }
+        caller.audit.set_result(&format!("messages counted: {}", response.count));
+        Ok(proto::CountMessagesResponse { next_page_token: scan.page_token(), ..response })
+    }
+
     pub(super) async fn group_failures(
         mut self,
         caller: &Caller,
@@ -76,8 +101,7 @@ impl Services {
         'scan: while let Some(Step { place, queue, matches }) = scan.step(&self).await? {
             for peeked in matches {
                 let example = failures::describe(peeked, place, self.broker.clock());
-                let summary =
-                    failures::summarize(example.failure.as_ref().map_or("", |it| it.error.as_str()));
+                let summary = summarize(example.failure.as_ref().map_or("", |it| it.error.as_str()));
                 // The page is full, so this message opens the next one.
                 if groups.len() == GROUPS_MAX && !groups.contains_key(&summary) {
                     scan.rewind(place, Sequence(example.sequence));
@@ -85,6 +109,8 @@ impl Services {
                 }
                 let group = groups.entry(summary).or_default();
                 *(if example.dead { &mut group.dead } else { &mut group.retrying }) += 1;
+                let is_unhandled = example.failure.as_ref().is_some_and(|failure| failure.unhandled);
+                group.unhandled += u64::from(is_unhandled && !example.dead);
                 let index = group.examples.partition_point(|other| failed_at(other) < failed_at(&example));
                 group.examples.insert(index, proto::FailedMessage { queue: queue.to_string(), ..example });
                 group.examples.truncate(examples_max);

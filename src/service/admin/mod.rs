@@ -6,6 +6,7 @@
 
 mod backlogs;
 pub(super) mod backup;
+mod error_summary;
 mod explain;
 mod failures;
 mod holds;
@@ -16,16 +17,17 @@ mod queues;
 mod redrive;
 mod schedules;
 mod selection;
+mod side_effects;
 mod tokens;
 mod topics;
 mod watch;
 
 use bbq_broker::{BrokerError, PageRequest, QueueView, RunMode, Waiting};
 use bbq_types::{QueueName, QueueRecord, Sequence, WallTime};
-use tokens::grant_to_proto;
+use tokens::{grant_to_proto, permissions_where};
 use tonic::{Request, Response, Status};
 
-use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
+use super::caller::{Caller, Permission, VIEW_PERMISSIONS, allows};
 use super::proto::explain_delivery_request::Target;
 use super::response::{KeepAlive, ResponseStream};
 use super::services::LIST_PAGE_BYTES;
@@ -80,14 +82,19 @@ impl Services {
     }
 
     /// Returns a queue, including `oldest_published_at`.
-    async fn describe_queue(&self, name: QueueName) -> Result<proto::Queue, Status> {
+    async fn describe_queue(
+        &self,
+        caller: &Caller,
+        name: QueueName,
+    ) -> Result<proto::GetQueueResponse, Status> {
         let view = self.broker.show(name.clone()).await?;
+        let permissions = permissions_where(|it| allows(&caller.identity, &[it], &name, view.record.origin));
         let oldest = self.oldest_publish_time(name).await?;
         let mut queue = queue_settings::queue_to_proto(&view, self.broker.clock());
         if let Some(stats) = &mut queue.stats {
             stats.oldest_published_at = oldest.map(wire::timestamp);
         }
-        Ok(queue)
+        Ok(proto::GetQueueResponse { queue: Some(queue), permissions })
     }
 
     /// The publish time of the oldest waiting message. May read from disk.
@@ -134,6 +141,7 @@ impl AdminService for Services {
             limits: Some(self.limits.to_proto()),
             token_name: caller.identity.name.clone(),
             grants: caller.identity.grants.iter().map(grant_to_proto).collect(),
+            permissions: permissions_where(|permission| caller.identity.allows_on_any_queue(permission)),
         }))
     }
 
@@ -153,7 +161,7 @@ impl AdminService for Services {
         let (mut services, caller) = self.for_caller(&request)?;
         let name = validate::queue_name("name", &request.into_inner().name)?;
         services.authorize(&caller, &VIEW_PERMISSIONS, &name)?;
-        Ok(Response::new(proto::GetQueueResponse { queue: Some(services.describe_queue(name).await?) }))
+        services.describe_queue(&caller, name).await.map(Response::new)
     }
 
     async fn list_queues(
@@ -196,6 +204,14 @@ impl AdminService for Services {
     ) -> Result<Response<proto::PeekMessagesResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         self.large_page(&caller, services.peek_selected(&caller, request.into_inner())).await
+    }
+
+    async fn count_messages(
+        &self,
+        request: Request<proto::CountMessagesRequest>,
+    ) -> Result<Response<proto::CountMessagesResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        self.large_page(&caller, services.count_selected(&caller, request.into_inner())).await
     }
 
     async fn list_leases(
@@ -434,12 +450,11 @@ impl AdminService for Services {
     ) -> Result<Response<proto::UpdateQueueResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
         let request = request.into_inner();
-        let queue = if request.allow_missing {
-            services.ensure_queue(&caller, request).await?
-        } else {
-            services.change_queue(&caller, request).await?
-        };
-        Ok(Response::new(proto::UpdateQueueResponse { queue: Some(queue) }))
+        if !request.allow_missing {
+            return services.change_queue(&caller, request).await.map(Response::new);
+        }
+        let queue = services.ensure_queue(&caller, request).await?;
+        Ok(Response::new(proto::UpdateQueueResponse { queue: Some(queue), side_effects: None }))
     }
 
     async fn redrive_messages(

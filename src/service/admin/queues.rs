@@ -4,7 +4,7 @@
 
 use std::str::FromStr;
 
-use bbq_broker::{BrokerError, NewQueue, Patch, UpdatedQueue};
+use bbq_broker::{BrokerError, NewQueue, Patch};
 use bbq_types::{LabelChange, Labels, QueueName, QueueSettings, SettingsField};
 use tonic::{Code, Status};
 
@@ -42,7 +42,7 @@ impl Services {
         &mut self,
         caller: &Caller,
         request: proto::UpdateQueueRequest,
-    ) -> Result<proto::Queue, Status> {
+    ) -> Result<proto::UpdateQueueResponse, Status> {
         let name = validate::queue_name("name", &request.name)?;
         self.authorize(caller, &[Permission::Manage], &name)?;
         let patch = build_patch(&name, &request)?;
@@ -62,11 +62,19 @@ impl Services {
             self.ensure_dead_letter_queue(caller, Permission::Manage, &name).await?;
         }
         let result = self.broker.try_update(name, patch, mode).await;
-        let UpdatedQueue { previous, view } = result.map_err(|error| caller.redact(error))?;
+        let updated = result.map_err(|error| caller.redact(error))?;
         if changes_settings {
-            caller.audit.set_result(&audit::changes(&previous, &view.record.settings));
+            caller.audit.set_result(&audit::changes(&updated.previous, &updated.view.record.settings));
         }
-        Ok(queue_settings::queue_to_proto(&view, self.broker.clock()))
+        let counts_effects = request.validate_only && !request.allow_missing;
+        Ok(proto::UpdateQueueResponse {
+            queue: Some(queue_settings::queue_to_proto(&updated.view, self.broker.clock())),
+            side_effects: if counts_effects {
+                Some(self.side_effects(caller, &updated).await?)
+            } else {
+                None
+            },
+        })
     }
 
     /// UpdateQueue with `allow_missing`.
@@ -106,7 +114,8 @@ impl Services {
             Ok(_) => {
                 let declared = audit::settings(&patch.settings, &patch.fields);
                 let problem = format!("has other settings or labels than this call declares ({declared})");
-                (self.change_queue(caller, request).await, problem, "update")
+                let result = self.change_queue(caller, request).await;
+                (result.map(|response| response.queue.unwrap_or_default()), problem, "update")
             }
             Err(BrokerError::NoQueue(_)) => {
                 let proto::UpdateQueueRequest { name, settings, validate_only, labels, .. } = request;

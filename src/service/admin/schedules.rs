@@ -11,6 +11,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::run_mode;
+use super::tokens::permissions_where;
 use crate::service::caller::{Caller, Permission};
 use crate::service::status::InvalidField;
 use crate::service::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
@@ -39,6 +40,7 @@ impl Services {
         let mode = run_mode(caller, request.validate_only, describe(&spec));
         validate::settled_clock(self.broker.clock())?;
         Ok(to_proto(
+            caller,
             &name,
             self.broker
                 .put_schedule(name.clone(), spec, caller.identity.token_id.clone(), None, mode)
@@ -52,7 +54,7 @@ impl Services {
         name: &str,
     ) -> Result<proto::Schedule, Status> {
         let name = parse_name(caller, name)?;
-        Ok(to_proto(&name, self.authorized_schedule(caller, Permission::Read, &name).await?))
+        Ok(to_proto(caller, &name, self.authorized_schedule(caller, Permission::Read, &name).await?))
     }
 
     pub(super) async fn change_schedule(
@@ -97,7 +99,7 @@ impl Services {
             {
                 // Another call has created, changed or deleted the schedule since the read.
                 Err(BrokerError::ScheduleExists(_) | BrokerError::NoSchedule(_)) => {}
-                result => return Ok(to_proto(&name, result?)),
+                result => return Ok(to_proto(caller, &name, result?)),
             }
         }
         Err(BrokerError::StoreBehind.into())
@@ -145,7 +147,7 @@ impl Services {
                 if !caller.identity.allows(Permission::Read, schedule.spec.queue.as_str()) {
                     continue;
                 }
-                let schedule = to_proto(&name, schedule);
+                let schedule = to_proto(caller, &name, schedule);
                 bytes += schedule.encoded_len();
                 if schedules.len() as u64 == u64::from(page_size) || bytes > PAGE_BYTES_MAX {
                     let next_page_token = schedules.last().map_or_default(|last| last.name.clone());
@@ -313,12 +315,20 @@ fn merge(
     if paths.is_empty() {
         return Err(InvalidField::new("update_mask", format!("names no field; choose among {fields}")));
     }
+    let message = new.message.clone().unwrap_or_default();
     for path in paths {
         match path.as_str() {
             "cron" => spec.cron.clone_from(&new.cron),
             "time_zone" => spec.time_zone.clone_from(&new.time_zone),
             "queue" => spec.queue.clone_from(&new.queue),
             "message" => spec.message.clone_from(&new.message),
+            "message.body" => spec.message.get_or_insert_default().body = message.body.clone(),
+            "message.attributes" => {
+                spec.message.get_or_insert_default().attributes = message.attributes.clone()
+            }
+            "message.kind" => spec.message.get_or_insert_default().kind = message.kind.clone(),
+            "message.id" => spec.message.get_or_insert_default().id = message.id.clone(),
+            "message.if_exists" => spec.message.get_or_insert_default().if_exists = message.if_exists,
             "missed" => spec.missed = new.missed,
             "missed_after" => spec.missed_after = new.missed_after,
             "paused" => spec.paused = new.paused,
@@ -353,7 +363,7 @@ fn spec_to_proto(spec: &ScheduleSpec) -> proto::ScheduleSpec {
     }
 }
 
-fn to_proto(name: &ScheduleName, schedule: CronSchedule) -> proto::Schedule {
+fn to_proto(caller: &Caller, name: &ScheduleName, schedule: CronSchedule) -> proto::Schedule {
     let mut next_runs = Vec::new();
     let mut next_runs_local = Vec::new();
     if let Ok(timetable) = Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone) {
@@ -371,6 +381,7 @@ fn to_proto(name: &ScheduleName, schedule: CronSchedule) -> proto::Schedule {
         fired: schedule.fired,
         skipped: schedule.skipped,
         last_skipped_at: schedule.last_skipped_at.map(wire::timestamp),
+        permissions: permissions_where(|permission| caller.can(permission, &schedule.spec.queue)),
         problem: schedule.problem,
     }
 }

@@ -16,6 +16,7 @@ use bbq_types::{Attributes, Content, QueueName, QueueOrigin, QueueRecord, Sequen
 use prost::Message as _;
 use tonic::{Code, Status};
 
+use super::error_summary::summarize;
 use super::failures::{self, Place};
 use crate::service::caller::{Caller, Permission};
 use crate::service::status::InvalidField;
@@ -45,6 +46,7 @@ pub(super) struct Selector {
     pub(super) ordering_key: String,
     pub(super) id: String,
     pub(super) source_sequences: BTreeSet<u64>,
+    pub(super) dead_letter: Option<bool>,
 }
 
 impl Selector {
@@ -92,6 +94,7 @@ impl Selector {
             ordering_key: wire.ordering_key,
             id: wire.id,
             source_sequences: wire.source_sequences.into_iter().collect(),
+            dead_letter: wire.dead_letter,
         })
     }
 
@@ -110,6 +113,7 @@ impl Selector {
             && self.attributes.iter().all(|(key, value)| attribute(&message, key).as_ref() == Some(value))
             && (self.id.is_empty() || self.id == content.id_and_kind().0)
             && (self.source_sequences.is_empty() || self.has_source_sequence_of(content))
+            && self.dead_letter.is_none_or(|wanted| wanted == is_waiting_dead_letter(peeked))
             && self.matches_keys(content)
             && self.matches_text(peeked, place, clock)
     }
@@ -140,7 +144,7 @@ impl Selector {
             return true;
         }
         let error = failures::describe(peeked.clone(), place, clock).failure.unwrap_or_default().error;
-        if !self.group_id.is_empty() && self.group_id != failures::group_id(&failures::summarize(&error)) {
+        if !self.group_id.is_empty() && self.group_id != failures::group_id(&summarize(&error)) {
             return false;
         }
         if self.search.is_empty() {
@@ -158,6 +162,11 @@ impl Selector {
 pub(super) fn source_of(peeked: &PeekedMessage, queue: &QueueName) -> Option<QueueName> {
     let is_pending = peeked.state == MessageState::Dead;
     dead_letter_source(&peeked.message.content).or_else(|| is_pending.then(|| queue.clone()))
+}
+
+fn is_waiting_dead_letter(peeked: &PeekedMessage) -> bool {
+    peeked.state == MessageState::Dead
+        || peeked.state == MessageState::Ready && dead_letter_source(&peeked.message.content).is_some()
 }
 
 /// The content of a page token.

@@ -190,15 +190,27 @@ fn parse_grant((index, grant): (usize, proto::Grant)) -> Result<Grant, InvalidFi
     Ok(Grant { permission, queues })
 }
 
-pub(super) fn grant_to_proto(grant: &Grant) -> proto::Grant {
-    let permission = match grant.permission {
+fn permission_to_proto(permission: Permission) -> i32 {
+    match permission {
         Permission::Publish => proto::Permission::Publish,
         Permission::Consume => proto::Permission::Consume,
         Permission::Read => proto::Permission::Read,
         Permission::Manage => proto::Permission::Manage,
         Permission::Admin => proto::Permission::Admin,
-    };
-    proto::Grant { permission: permission.into(), queue_pattern: grant.queues.to_string() }
+    }
+    .into()
+}
+
+/// The value of a response's field `permissions`.
+pub(super) fn permissions_where(is_held: impl Fn(Permission) -> bool) -> Vec<i32> {
+    Permission::ALL.into_iter().filter(|&permission| is_held(permission)).map(permission_to_proto).collect()
+}
+
+pub(super) fn grant_to_proto(grant: &Grant) -> proto::Grant {
+    proto::Grant {
+        permission: permission_to_proto(grant.permission),
+        queue_pattern: grant.queues.to_string(),
+    }
 }
 
 fn token_to_proto(token: Token) -> proto::Token {

@@ -179,6 +179,7 @@ fn queue_report(
     };
     proto::QueueReport {
         queue: row.name.to_string(),
+        paused: row.is_paused,
         stats: Some(stats),
         published_per_second: rate(|activity| activity.published),
         delivered_per_second: rate(|activity| activity.delivered),
@@ -211,6 +212,7 @@ mod tests {
             activity: Activity { published, ..Activity::default() },
             circuit: Default::default(),
             waiting_keys: 0,
+            is_paused: false,
         }
     }
 

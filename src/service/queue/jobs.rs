@@ -11,7 +11,8 @@ use bbq_broker::{
     dead_letter_attribute,
 };
 use bbq_types::{
-    AckResult, Content, Millis, OutcomeKind, PROGRESS_BYTES_MAX, QueueName, RESULT_BYTES_MAX, Receipt,
+    AckResult, Content, Millis, OutcomeKind, PROGRESS_BYTES_MAX, QueueName, QueueOrigin, RESULT_BYTES_MAX,
+    Receipt, Sequence,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -19,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Response, Status};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::service::caller::{Caller, Permission};
+use crate::service::caller::{Caller, Permission, allows};
 use crate::service::status::InvalidField;
 use crate::service::validate::{self, ID_BYTES_MAX, PAGE_BYTES_MAX};
 use crate::service::{Services, audit, digest, proto, wire};
@@ -48,7 +49,7 @@ impl Services {
         })?;
         let only_if_published_by =
             (!caller.can(for_any_job, &queue)).then(|| digest::of_publisher(&caller.identity.name));
-        Ok(JobRef { queue, id, hash: hash.into(), only_if_published_by })
+        Ok(JobRef { queue, id, hash: hash.into(), only_if_published_by, only_if_sequence: None })
     }
 
     pub(super) async fn describe_message(
@@ -136,6 +137,11 @@ impl Services {
         // A finished message that is still stored is a dead letter.
         let dead_letter =
             status.location.take().filter(|(queue, _)| status.is_finished() && is_visible(queue));
+        let may_redrive =
+            dead_letter.as_ref().is_some_and(|(holder, _)| may_redrive(caller, holder, &job.queue));
+        let may_cancel = caller.can(Permission::Manage, &job.queue)
+            || caller.can(Permission::Publish, &job.queue) && is_publisher(caller, &status);
+        let consumer = status.consumer.take().filter(|_| caller.can(Permission::Read, &job.queue));
         let (dead_letter_queue, dead_letter_sequence) =
             dead_letter.map_or_default(|(queue, sequence)| (queue.to_string(), sequence.0));
         let has_moved = status.is_finished() && status.earlier_errors.is_empty();
@@ -148,6 +154,9 @@ impl Services {
             status: Some(status),
             dead_letter_queue,
             dead_letter_sequence,
+            consumer_name: consumer.map_or_default(|consumer| consumer.name.clone()),
+            may_cancel,
+            may_redrive,
             ..proto::GetMessageResponse::default()
         }
     }
@@ -192,6 +201,8 @@ impl Services {
         request: proto::CancelMessageRequest,
     ) -> Result<proto::CancelMessageResponse, Status> {
         let job = self.authorize_job(caller, Permission::Manage, &request.queue, request.id)?;
+        let job =
+            JobRef { only_if_sequence: (request.sequence > 0).then_some(Sequence(request.sequence)), ..job };
         // A cancel takes effect even if its caller hangs up, so it is audited until it is known to be harmless.
         if job.only_if_published_by.is_none() {
             caller.audit.set_request(&[audit::labelled("id", &job.id)]);
@@ -220,6 +231,13 @@ impl Services {
 
 fn is_publisher(caller: &Caller, status: &JobStatus) -> bool {
     status.publisher == digest::of_publisher(&caller.identity.name)
+}
+
+/// Whether the caller may move a dead letter from `holder` back to `source`.
+fn may_redrive(caller: &Caller, holder: &QueueName, source: &QueueName) -> bool {
+    let is_default = holder.without_dead_letter_suffix() == Some(source.as_str());
+    let origin = if is_default { QueueOrigin::Server } else { QueueOrigin::User };
+    allows(&caller.identity, &[Permission::Manage], holder, origin) && caller.can(Permission::Publish, source)
 }
 
 /// Whether a dead job has no error text. The text expires with the outcome, but the dead letter has a copy.
@@ -251,6 +269,7 @@ pub(super) fn status_to_proto(status: JobStatus, clock: &ClockView) -> proto::Me
         started_at,
         attempts,
         last_error,
+        is_unhandled,
         earlier_errors,
         pause,
         progress,
@@ -266,6 +285,7 @@ pub(super) fn status_to_proto(status: JobStatus, clock: &ClockView) -> proto::Me
         started_at: started_at.map(time),
         attempts,
         last_error: last_error.as_deref().unwrap_or_default().to_owned(),
+        unhandled: is_unhandled,
         earlier_errors: wire::earlier_errors(&earlier_errors, clock),
         pause: pause.map(|(group, pause)| {
             let (kind, fairness_key) = wire::group(group);

@@ -8,7 +8,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bbq_broker::{ClockView, JobState, JobStatus, LogKey, Page, PageRequest};
-use bbq_types::{Sequence, Timestamp};
+use bbq_types::{QueueName, Sequence, Timestamp};
 use tonic::Status;
 
 use super::jobs::{final_state, status_to_proto};
@@ -107,6 +107,25 @@ impl Services {
         }
         response.next_page_token = next.map_or_default(|next| format!("{:x}", next.0));
         Ok(response)
+    }
+
+    /// Counts the outcomes from before `cutoff`, in at most `pages_max` reads. Also returns whether more are left.
+    pub(in crate::service) async fn count_outcomes(
+        &self,
+        queue: &QueueName,
+        cutoff: Timestamp,
+        pages_max: usize,
+    ) -> Result<(u64, bool), Status> {
+        let mut count = 0;
+        let mut next = Some(LogKey::new(cutoff, Sequence(0)));
+        for _ in 0..pages_max {
+            let Some(from) = next else { break };
+            let request = PageRequest { from, count: PAGE_SIZE_MAX as usize };
+            let page = self.broker.outcomes(queue.clone(), request).await?;
+            count += page.items.len() as u64;
+            next = page.next;
+        }
+        Ok((count, next.is_some()))
     }
 }
 

@@ -126,6 +126,7 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
         }
         "Failures" => {
             assert_eq!(first("groups")[0]["summary"], "no such address");
+            assert_eq!(first("count"), "1");
             assert_eq!((first("promoted"), first("deleted")), ("1".into(), "1".into()));
         }
         "One kind or key" => {

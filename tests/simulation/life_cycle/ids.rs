@@ -225,7 +225,13 @@ impl Model {
     }
 
     fn job_ref(&self, id: IdHash) -> JobRef {
-        JobRef { queue: self.name.clone(), id: text_of(id), hash: id, only_if_published_by: None }
+        JobRef {
+            queue: self.name.clone(),
+            id: text_of(id),
+            hash: id,
+            only_if_published_by: None,
+            only_if_sequence: None,
+        }
     }
 
     /// Checks whether the server knows `id`, and returns its owner with the answer if it does.

@@ -17,7 +17,7 @@ async fn a_late_delete_or_cancel_spares_what_was_created_since() {
     let client = server.client().await;
     let mut raw = Raw::connect(&server).await;
     let delete = proto::DeleteQueueRequest { name: "q".to_owned() };
-    let cancel = proto::CancelMessageRequest { queue: "q".to_owned(), id: "job".to_owned() };
+    let cancel = proto::CancelMessageRequest { queue: "q".to_owned(), id: "job".to_owned(), sequence: 0 };
 
     client.ensure_queue("q").await.unwrap();
     raw.admin.delete_queue(attempt("delete.2", &delete)).await.unwrap();

@@ -41,7 +41,7 @@ async fn get(raw: &Raw, id: &str) -> Result<MessageStatus, Status> {
 }
 
 async fn cancel(raw: &Raw, id: &str) -> Result<CancelResult, Status> {
-    let request = proto::CancelMessageRequest { queue: "q".to_owned(), id: id.to_owned() };
+    let request = proto::CancelMessageRequest { queue: "q".to_owned(), id: id.to_owned(), sequence: 0 };
     Ok(raw.queues.clone().cancel_message(request).await?.into_inner().result())
 }
 
@@ -91,6 +91,38 @@ async fn start() -> (Server, Raw) {
     server.run(&["queue", "create", "q"]).await.ok();
     let raw = Raw::connect(&server).await;
     (server, raw)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancellation_with_a_sequence_spares_a_newer_message_with_the_id() {
+    let (_server, raw) = start().await;
+    publish(&raw, with_id("x")).await.unwrap();
+    publish(&raw, replacing("x")).await.unwrap();
+    for (sequence, result, state) in
+        [(1, CancelResult::TooLate, JobState::Ready), (2, CancelResult::Cancelled, JobState::Cancelled)]
+    {
+        let request = proto::CancelMessageRequest { queue: "q".to_owned(), id: "x".to_owned(), sequence };
+        let response = raw.queues.clone().cancel_message(request).await.unwrap().into_inner();
+        assert_eq!((response.result(), response.status.unwrap().state()), (result, state));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_reader_learns_which_worker_runs_a_job() {
+    let (server, admin) = start().await;
+    let token = server.run(&["token", "create", "shop", "--grant", "publish:q"]).await;
+    let publisher = Raw::with_token(&server, token.ok().trim()).await;
+    publish(&publisher, with_id("x")).await.unwrap();
+    let request = proto::ReceiveRequest {
+        queue: "q".to_owned(),
+        consumer_name: "w-1".to_owned(),
+        ..Default::default()
+    };
+    admin.queues.clone().receive(request).await.unwrap();
+
+    assert_eq!(ask(admin, get_request("x")).await.unwrap().consumer_name, "w-1");
+    let response = ask(publisher, get_request("x")).await.unwrap();
+    assert_eq!((response.consumer_name.as_str(), response.may_cancel), ("", true));
 }
 
 #[tokio::test(flavor = "multi_thread")]

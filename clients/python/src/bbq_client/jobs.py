@@ -96,6 +96,7 @@ class MessageStatus:
         earlier_errors: The errors before `last_error`, oldest first: the first error and the latest three.
             Empty once the message has finished, unless the message is a dead letter.
         pause: Set while a pause of the message's kind or fairness key keeps the message from being delivered.
+        unhandled: Whether `last_error` says why the message waits for another worker.
     """
 
     id: str
@@ -116,6 +117,7 @@ class MessageStatus:
     drop_reason: DropReason | None
     earlier_errors: tuple[EarlierError, ...] = ()
     pause: Pause | None = None
+    unhandled: bool = False
 
     @overload
     def result_json(self, kind: type[Value]) -> Value: ...
@@ -184,6 +186,7 @@ def status_of(wire: proto.MessageStatus) -> MessageStatus:
         result=wire.result,
         result_dropped=wire.result_dropped,
         cancel_requested=wire.cancel_requested,
+        unhandled=wire.unhandled,
         drop_reason=cast(DropReason, _name(proto.DropReason, wire.drop_reason)) if wire.drop_reason else None,
         earlier_errors=tuple(
             EarlierError(each.error, _time(each, "failed_at")) for each in wire.earlier_errors

@@ -37,6 +37,8 @@ pub struct JobRef {
     pub hash: IdHash,
     /// The caller, unless it may manage the queue.
     pub only_if_published_by: Option<PublisherId>,
+    /// If set, a cancellation spares a message with another sequence, which has taken the id since.
+    pub only_if_sequence: Option<Sequence>,
 }
 
 /// The result of a cancellation.
@@ -233,6 +235,9 @@ pub(crate) fn cancel(
     found: &FoundIds,
 ) -> Result<(Cancellation, JobStatus), BrokerError> {
     let mut record = job.authorized_record(state, found)?.clone();
+    if job.only_if_sequence.is_some_and(|sequence| sequence != record.holder.sequence) {
+        return Ok((Cancellation::TooLate, status_of(state, batch, job, record)?));
+    }
     let queue = state.queue_by_name(&job.queue)?;
     let id = queue.record().id;
     // A job that has an outcome has already left the queue, so there is nothing to remove.

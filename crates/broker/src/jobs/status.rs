@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bbq_engine::Queue;
 use bbq_types::{
-    AckResult, DelayCause, DeliveryState, DeliveryStatus, EarlierError, Group, IdRecord, MessageOutcome,
-    OutcomeKind, Pause, PublisherId, QueueName, Sequence, Timestamp,
+    AckResult, Consumer, DelayCause, DeliveryState, DeliveryStatus, EarlierError, Group, IdRecord,
+    MessageOutcome, OutcomeKind, Pause, PublisherId, QueueName, Sequence, Timestamp,
 };
 use bytes::Bytes;
 
@@ -46,6 +46,10 @@ pub struct JobStatus {
     pub started_at: Option<Timestamp>,
     pub attempts: u32,
     pub last_error: Option<Arc<str>>,
+    /// Whether `last_error` is the reason why the message waits for another consumer.
+    pub is_unhandled: bool,
+    /// The consumer that holds the message.
+    pub consumer: Option<Arc<Consumer>>,
     /// Empty once the message has left its queue.
     pub earlier_errors: Vec<EarlierError>,
     /// The pause that keeps a waiting message from being leased.
@@ -75,6 +79,8 @@ impl JobStatus {
             started_at: None,
             attempts: 0,
             last_error: None,
+            is_unhandled: false,
+            consumer: None,
             earlier_errors: Vec::new(),
             pause: None,
             progress: Bytes::new(),
@@ -113,6 +119,8 @@ impl JobStatus {
             started_at: ran_for.map(|ran_for| Timestamp(now.0.saturating_sub(ran_for.0))),
             attempts,
             last_error: tracked.unhandled().map(|it| Arc::clone(&it.reason)).or(error),
+            is_unhandled: tracked.unhandled().is_some(),
+            consumer: tracked.lease().map(|lease| Arc::clone(&lease.consumer)),
             earlier_errors: tracked.earlier_errors().to_vec(),
             pause: pause.filter(|_| tracked.lease().is_none() && !tracked.is_dead()),
             ..Self::of_record(record)

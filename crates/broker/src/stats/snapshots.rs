@@ -72,6 +72,7 @@ pub struct StatsRow {
     /// The number of backlogs of fairness keys.
     pub waiting_keys: u64,
     pub holds: HoldCounts,
+    pub is_paused: bool,
 }
 
 impl StatsRow {
@@ -89,6 +90,7 @@ impl StatsRow {
             circuit: CircuitView::of(record),
             waiting_keys: queue.own_lane_count() as u64,
             holds: HoldCounts::of(queue, state.engine().record().now),
+            is_paused: record.settings.paused,
         }
     }
 }

@@ -242,8 +242,13 @@ async fn a_cancelled_at_most_once_message_gets_no_permission_to_start() {
     test.rig.handle.publish(test.queue.clone(), vec![content]).await.unwrap();
     let mut worker = test.worker(1, 1, busy(0)).await;
     let held = worker.take(1).await;
-    let job =
-        JobRef { queue: test.queue.clone(), id: String::new(), hash: id.hash, only_if_published_by: None };
+    let job = JobRef {
+        queue: test.queue.clone(),
+        id: String::new(),
+        hash: id.hash,
+        only_if_published_by: None,
+        only_if_sequence: None,
+    };
     test.rig.handle.cancel_job(job.clone()).await.unwrap();
 
     assert_eq!(

@@ -632,6 +632,7 @@ async fn results_that_outrun_the_checkpoints_wait_for_them_and_are_kept() {
             id: String::new(),
             hash: number.into(),
             only_if_published_by: None,
+            only_if_sequence: None,
         };
         assert!(rig.handle.job(job, None).await.unwrap().0.result == result, "result {number}");
     }

@@ -246,8 +246,8 @@ const (
 	// ListTokens, RotateToken, RevokeToken, Backup and every call of ClusterService.
 	Permission_PERMISSION_ADMIN Permission = 4
 	// Allows the calls that show a queue's contents and change nothing: GetMessage for any message, PeekMessages,
-	// ListFailures, ListOutcomes, ListLeases, ListConsumers, ListHolds, ListBacklogs, ExplainDelivery, GetSchedule and
-	// ListSchedules. Needs cluster version 24.
+	// CountMessages, ListFailures, ListOutcomes, ListLeases, ListConsumers, ListHolds, ListBacklogs, ExplainDelivery,
+	// GetSchedule and ListSchedules. Needs cluster version 24.
 	Permission_PERMISSION_READ Permission = 5
 )
 
@@ -499,7 +499,9 @@ type GetServerResponse struct {
 	// The name of the caller's token.
 	TokenName string `protobuf:"bytes,3,opt,name=token_name,json=tokenName,proto3" json:"token_name,omitempty"`
 	// The caller's permissions.
-	Grants        []*Grant `protobuf:"bytes,4,rep,name=grants,proto3" json:"grants,omitempty"`
+	Grants []*Grant `protobuf:"bytes,4,rep,name=grants,proto3" json:"grants,omitempty"`
+	// The permissions that the caller has on at least one queue, including the permissions that others imply.
+	Permissions   []Permission `protobuf:"varint,5,rep,packed,name=permissions,proto3,enum=bbq.v1.Permission" json:"permissions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -558,6 +560,13 @@ func (x *GetServerResponse) GetTokenName() string {
 func (x *GetServerResponse) GetGrants() []*Grant {
 	if x != nil {
 		return x.Grants
+	}
+	return nil
+}
+
+func (x *GetServerResponse) GetPermissions() []Permission {
+	if x != nil {
+		return x.Permissions
 	}
 	return nil
 }
@@ -809,7 +818,9 @@ func (x *GetQueueRequest) GetName() string {
 type GetQueueResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue.
-	Queue         *Queue `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	Queue *Queue `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The caller's permissions on the queue, including the permissions that others imply.
+	Permissions   []Permission `protobuf:"varint,2,rep,packed,name=permissions,proto3,enum=bbq.v1.Permission" json:"permissions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -847,6 +858,13 @@ func (*GetQueueResponse) Descriptor() ([]byte, []int) {
 func (x *GetQueueResponse) GetQueue() *Queue {
 	if x != nil {
 		return x.Queue
+	}
+	return nil
+}
+
+func (x *GetQueueResponse) GetPermissions() []Permission {
+	if x != nil {
+		return x.Permissions
 	}
 	return nil
 }
@@ -1082,7 +1100,9 @@ func (x *UpdateQueueRequest) GetAllowMissing() bool {
 type UpdateQueueResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue after the update.
-	Queue         *Queue `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	Queue *Queue `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The deletions that the new settings would cause. Set only by a dry run without `allow_missing`.
+	SideEffects   *SideEffects `protobuf:"bytes,2,opt,name=side_effects,json=sideEffects,proto3" json:"side_effects,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1124,6 +1144,96 @@ func (x *UpdateQueueResponse) GetQueue() *Queue {
 	return nil
 }
 
+func (x *UpdateQueueResponse) GetSideEffects() *SideEffects {
+	if x != nil {
+		return x.SideEffects
+	}
+	return nil
+}
+
+// The deletions that a change of a queue's settings causes within a minute. Only a setting that becomes stricter
+// counts.
+type SideEffects struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of messages that expire, and of pending dead letters that are discarded.
+	Messages uint64 `protobuf:"varint,1,opt,name=messages,proto3" json:"messages,omitempty"`
+	// The number of messages above the limits of a DROP_OLDEST queue. Each publish drops some of these messages.
+	ExcessMessages uint64 `protobuf:"varint,2,opt,name=excess_messages,json=excessMessages,proto3" json:"excess_messages,omitempty"`
+	// The number of outcomes that exceed the `outcome_retention`.
+	Outcomes uint64 `protobuf:"varint,3,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
+	// True if the queue is too large to check every message, so `messages` is a lower bound.
+	MoreMessages bool `protobuf:"varint,4,opt,name=more_messages,json=moreMessages,proto3" json:"more_messages,omitempty"`
+	// True if `outcomes` is a lower bound.
+	MoreOutcomes  bool `protobuf:"varint,5,opt,name=more_outcomes,json=moreOutcomes,proto3" json:"more_outcomes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SideEffects) Reset() {
+	*x = SideEffects{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SideEffects) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SideEffects) ProtoMessage() {}
+
+func (x *SideEffects) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SideEffects.ProtoReflect.Descriptor instead.
+func (*SideEffects) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *SideEffects) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *SideEffects) GetExcessMessages() uint64 {
+	if x != nil {
+		return x.ExcessMessages
+	}
+	return 0
+}
+
+func (x *SideEffects) GetOutcomes() uint64 {
+	if x != nil {
+		return x.Outcomes
+	}
+	return 0
+}
+
+func (x *SideEffects) GetMoreMessages() bool {
+	if x != nil {
+		return x.MoreMessages
+	}
+	return false
+}
+
+func (x *SideEffects) GetMoreOutcomes() bool {
+	if x != nil {
+		return x.MoreOutcomes
+	}
+	return false
+}
+
 type DeleteQueueRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
@@ -1134,7 +1244,7 @@ type DeleteQueueRequest struct {
 
 func (x *DeleteQueueRequest) Reset() {
 	*x = DeleteQueueRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[11]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1146,7 +1256,7 @@ func (x *DeleteQueueRequest) String() string {
 func (*DeleteQueueRequest) ProtoMessage() {}
 
 func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[11]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1159,7 +1269,7 @@ func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeleteQueueRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{11}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteQueueRequest) GetName() string {
@@ -1177,7 +1287,7 @@ type DeleteQueueResponse struct {
 
 func (x *DeleteQueueResponse) Reset() {
 	*x = DeleteQueueResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[12]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1189,7 +1299,7 @@ func (x *DeleteQueueResponse) String() string {
 func (*DeleteQueueResponse) ProtoMessage() {}
 
 func (x *DeleteQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[12]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1202,7 +1312,7 @@ func (x *DeleteQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueResponse.ProtoReflect.Descriptor instead.
 func (*DeleteQueueResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{12}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{13}
 }
 
 type PurgeQueueRequest struct {
@@ -1215,7 +1325,7 @@ type PurgeQueueRequest struct {
 
 func (x *PurgeQueueRequest) Reset() {
 	*x = PurgeQueueRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[13]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1227,7 +1337,7 @@ func (x *PurgeQueueRequest) String() string {
 func (*PurgeQueueRequest) ProtoMessage() {}
 
 func (x *PurgeQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[13]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1240,7 +1350,7 @@ func (x *PurgeQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeQueueRequest.ProtoReflect.Descriptor instead.
 func (*PurgeQueueRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{13}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PurgeQueueRequest) GetName() string {
@@ -1260,7 +1370,7 @@ type PurgeQueueResponse struct {
 
 func (x *PurgeQueueResponse) Reset() {
 	*x = PurgeQueueResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[14]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1272,7 +1382,7 @@ func (x *PurgeQueueResponse) String() string {
 func (*PurgeQueueResponse) ProtoMessage() {}
 
 func (x *PurgeQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[14]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1285,7 +1395,7 @@ func (x *PurgeQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeQueueResponse.ProtoReflect.Descriptor instead.
 func (*PurgeQueueResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{14}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PurgeQueueResponse) GetPurged() uint64 {
@@ -1331,13 +1441,16 @@ type MessageSelector struct {
 	// Matches only dead letters with one of these values of `DeadLetter.source_sequence`, which are the numbers in a
 	// worker's log. At most `ServerLimits.batch_items`. Needs `source_queue`.
 	SourceSequences []uint64 `protobuf:"varint,12,rep,packed,name=source_sequences,json=sourceSequences,proto3" json:"source_sequences,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// If true, matches only the dead letters that wait in the request's queue: those that are pending, and those that
+	// have arrived from another queue and are READY. If false, matches only the other messages.
+	DeadLetter    *bool `protobuf:"varint,13,opt,name=dead_letter,json=deadLetter,proto3,oneof" json:"dead_letter,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MessageSelector) Reset() {
 	*x = MessageSelector{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[15]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1349,7 +1462,7 @@ func (x *MessageSelector) String() string {
 func (*MessageSelector) ProtoMessage() {}
 
 func (x *MessageSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[15]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1362,7 +1475,7 @@ func (x *MessageSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageSelector.ProtoReflect.Descriptor instead.
 func (*MessageSelector) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{15}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MessageSelector) GetSequences() []uint64 {
@@ -1449,6 +1562,13 @@ func (x *MessageSelector) GetSourceSequences() []uint64 {
 	return nil
 }
 
+func (x *MessageSelector) GetDeadLetter() bool {
+	if x != nil && x.DeadLetter != nil {
+		return *x.DeadLetter
+	}
+	return false
+}
+
 type PeekMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
@@ -1466,7 +1586,7 @@ type PeekMessagesRequest struct {
 
 func (x *PeekMessagesRequest) Reset() {
 	*x = PeekMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[16]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1478,7 +1598,7 @@ func (x *PeekMessagesRequest) String() string {
 func (*PeekMessagesRequest) ProtoMessage() {}
 
 func (x *PeekMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[16]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1491,7 +1611,7 @@ func (x *PeekMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PeekMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{16}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PeekMessagesRequest) GetQueue() string {
@@ -1536,7 +1656,7 @@ type PeekMessagesResponse struct {
 
 func (x *PeekMessagesResponse) Reset() {
 	*x = PeekMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[17]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1548,7 +1668,7 @@ func (x *PeekMessagesResponse) String() string {
 func (*PeekMessagesResponse) ProtoMessage() {}
 
 func (x *PeekMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[17]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1561,7 +1681,7 @@ func (x *PeekMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PeekMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{17}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PeekMessagesResponse) GetMessages() []*PeekedMessage {
@@ -1583,6 +1703,144 @@ func (x *PeekMessagesResponse) GetQueue() string {
 		return x.Queue
 	}
 	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type CountMessagesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Default: all messages.
+	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
+	// `next_page_token` from the previous response; empty for the first call.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CountMessagesRequest) Reset() {
+	*x = CountMessagesRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CountMessagesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CountMessagesRequest) ProtoMessage() {}
+
+func (x *CountMessagesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CountMessagesRequest.ProtoReflect.Descriptor instead.
+func (*CountMessagesRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *CountMessagesRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *CountMessagesRequest) GetSelector() *MessageSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *CountMessagesRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type CountMessagesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of selected messages in the part that this call has scanned.
+	Count uint64 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	// The `page_token` that continues the scan; empty once the scan is complete.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The `page_token` at which this call began. Give the first call's token to DeleteMessages, with the same queue and
+	// selector, to spare the messages that arrive after the count.
+	StartPageToken string `protobuf:"bytes,3,opt,name=start_page_token,json=startPageToken,proto3" json:"start_page_token,omitempty"`
+	// The number of dead letters in `count`, by the queue in which the messages died.
+	DeadLettersBySource map[string]uint64 `protobuf:"bytes,4,rep,name=dead_letters_by_source,json=deadLettersBySource,proto3" json:"dead_letters_by_source,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
+}
+
+func (x *CountMessagesResponse) Reset() {
+	*x = CountMessagesResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CountMessagesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CountMessagesResponse) ProtoMessage() {}
+
+func (x *CountMessagesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CountMessagesResponse.ProtoReflect.Descriptor instead.
+func (*CountMessagesResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *CountMessagesResponse) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *CountMessagesResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *CountMessagesResponse) GetStartPageToken() string {
+	if x != nil {
+		return x.StartPageToken
+	}
+	return ""
+}
+
+func (x *CountMessagesResponse) GetDeadLettersBySource() map[string]uint64 {
+	if x != nil {
+		return x.DeadLettersBySource
+	}
+	return nil
 }
 
 // A stored message and its delivery state.
@@ -1613,7 +1871,7 @@ type PeekedMessage struct {
 
 func (x *PeekedMessage) Reset() {
 	*x = PeekedMessage{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1625,7 +1883,7 @@ func (x *PeekedMessage) String() string {
 func (*PeekedMessage) ProtoMessage() {}
 
 func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1638,7 +1896,7 @@ func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekedMessage.ProtoReflect.Descriptor instead.
 func (*PeekedMessage) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{18}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PeekedMessage) GetSequence() uint64 {
@@ -1721,7 +1979,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1733,7 +1991,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1746,7 +2004,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{19}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DeadLetter) GetSourceQueue() string {
@@ -1797,7 +2055,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1809,7 +2067,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1822,7 +2080,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{20}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Failure) GetError() string {
@@ -1874,7 +2132,7 @@ type DeleteMessagesRequest struct {
 
 func (x *DeleteMessagesRequest) Reset() {
 	*x = DeleteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1886,7 +2144,7 @@ func (x *DeleteMessagesRequest) String() string {
 func (*DeleteMessagesRequest) ProtoMessage() {}
 
 func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1899,7 +2157,7 @@ func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DeleteMessagesRequest) GetQueue() string {
@@ -1938,7 +2196,7 @@ type DeleteMessagesResponse struct {
 
 func (x *DeleteMessagesResponse) Reset() {
 	*x = DeleteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1950,7 +2208,7 @@ func (x *DeleteMessagesResponse) String() string {
 func (*DeleteMessagesResponse) ProtoMessage() {}
 
 func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1963,7 +2221,7 @@ func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeleteMessagesResponse) GetDeleted() uint64 {
@@ -2001,7 +2259,7 @@ type PromoteMessagesRequest struct {
 
 func (x *PromoteMessagesRequest) Reset() {
 	*x = PromoteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2013,7 +2271,7 @@ func (x *PromoteMessagesRequest) String() string {
 func (*PromoteMessagesRequest) ProtoMessage() {}
 
 func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2026,7 +2284,7 @@ func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PromoteMessagesRequest) GetQueue() string {
@@ -2067,7 +2325,7 @@ type PromoteMessagesResponse struct {
 
 func (x *PromoteMessagesResponse) Reset() {
 	*x = PromoteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2079,7 +2337,7 @@ func (x *PromoteMessagesResponse) String() string {
 func (*PromoteMessagesResponse) ProtoMessage() {}
 
 func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2092,7 +2350,7 @@ func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PromoteMessagesResponse) GetPromoted() uint64 {
@@ -2147,7 +2405,7 @@ type RedriveMessagesRequest struct {
 
 func (x *RedriveMessagesRequest) Reset() {
 	*x = RedriveMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2159,7 +2417,7 @@ func (x *RedriveMessagesRequest) String() string {
 func (*RedriveMessagesRequest) ProtoMessage() {}
 
 func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2172,7 +2430,7 @@ func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesRequest.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RedriveMessagesRequest) GetQueue() string {
@@ -2241,7 +2499,7 @@ type RedriveMessagesResponse struct {
 
 func (x *RedriveMessagesResponse) Reset() {
 	*x = RedriveMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2253,7 +2511,7 @@ func (x *RedriveMessagesResponse) String() string {
 func (*RedriveMessagesResponse) ProtoMessage() {}
 
 func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2266,7 +2524,7 @@ func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesResponse.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RedriveMessagesResponse) GetMoved() uint64 {
@@ -2342,7 +2600,7 @@ type Hold struct {
 
 func (x *Hold) Reset() {
 	*x = Hold{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2354,7 +2612,7 @@ func (x *Hold) String() string {
 func (*Hold) ProtoMessage() {}
 
 func (x *Hold) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2367,7 +2625,7 @@ func (x *Hold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hold.ProtoReflect.Descriptor instead.
 func (*Hold) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Hold) GetKind() string {
@@ -2436,7 +2694,7 @@ type UpdateHoldRequest struct {
 
 func (x *UpdateHoldRequest) Reset() {
 	*x = UpdateHoldRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2448,7 +2706,7 @@ func (x *UpdateHoldRequest) String() string {
 func (*UpdateHoldRequest) ProtoMessage() {}
 
 func (x *UpdateHoldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2461,7 +2719,7 @@ func (x *UpdateHoldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateHoldRequest.ProtoReflect.Descriptor instead.
 func (*UpdateHoldRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *UpdateHoldRequest) GetQueue() string {
@@ -2526,7 +2784,7 @@ type UpdateHoldResponse struct {
 
 func (x *UpdateHoldResponse) Reset() {
 	*x = UpdateHoldResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2538,7 +2796,7 @@ func (x *UpdateHoldResponse) String() string {
 func (*UpdateHoldResponse) ProtoMessage() {}
 
 func (x *UpdateHoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2551,7 +2809,7 @@ func (x *UpdateHoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateHoldResponse.ProtoReflect.Descriptor instead.
 func (*UpdateHoldResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *UpdateHoldResponse) GetHold() *Hold {
@@ -2579,7 +2837,7 @@ type ListHoldsRequest struct {
 
 func (x *ListHoldsRequest) Reset() {
 	*x = ListHoldsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2591,7 +2849,7 @@ func (x *ListHoldsRequest) String() string {
 func (*ListHoldsRequest) ProtoMessage() {}
 
 func (x *ListHoldsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2604,7 +2862,7 @@ func (x *ListHoldsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHoldsRequest.ProtoReflect.Descriptor instead.
 func (*ListHoldsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListHoldsRequest) GetQueue() string {
@@ -2625,7 +2883,7 @@ type ListHoldsResponse struct {
 
 func (x *ListHoldsResponse) Reset() {
 	*x = ListHoldsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2637,7 +2895,7 @@ func (x *ListHoldsResponse) String() string {
 func (*ListHoldsResponse) ProtoMessage() {}
 
 func (x *ListHoldsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2650,7 +2908,7 @@ func (x *ListHoldsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHoldsResponse.ProtoReflect.Descriptor instead.
 func (*ListHoldsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListHoldsResponse) GetHolds() []*Hold {
@@ -2673,7 +2931,7 @@ type ListBacklogsRequest struct {
 
 func (x *ListBacklogsRequest) Reset() {
 	*x = ListBacklogsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2685,7 +2943,7 @@ func (x *ListBacklogsRequest) String() string {
 func (*ListBacklogsRequest) ProtoMessage() {}
 
 func (x *ListBacklogsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2698,7 +2956,7 @@ func (x *ListBacklogsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBacklogsRequest.ProtoReflect.Descriptor instead.
 func (*ListBacklogsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListBacklogsRequest) GetQueue() string {
@@ -2731,7 +2989,7 @@ type ListBacklogsResponse struct {
 
 func (x *ListBacklogsResponse) Reset() {
 	*x = ListBacklogsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2743,7 +3001,7 @@ func (x *ListBacklogsResponse) String() string {
 func (*ListBacklogsResponse) ProtoMessage() {}
 
 func (x *ListBacklogsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2756,7 +3014,7 @@ func (x *ListBacklogsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBacklogsResponse.ProtoReflect.Descriptor instead.
 func (*ListBacklogsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListBacklogsResponse) GetKinds() []*Backlog {
@@ -2811,7 +3069,7 @@ type Backlog struct {
 
 func (x *Backlog) Reset() {
 	*x = Backlog{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2823,7 +3081,7 @@ func (x *Backlog) String() string {
 func (*Backlog) ProtoMessage() {}
 
 func (x *Backlog) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2836,7 +3094,7 @@ func (x *Backlog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Backlog.ProtoReflect.Descriptor instead.
 func (*Backlog) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Backlog) GetKind() string {
@@ -2922,7 +3180,7 @@ type SkippedMessages struct {
 
 func (x *SkippedMessages) Reset() {
 	*x = SkippedMessages{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2934,7 +3192,7 @@ func (x *SkippedMessages) String() string {
 func (*SkippedMessages) ProtoMessage() {}
 
 func (x *SkippedMessages) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2947,7 +3205,7 @@ func (x *SkippedMessages) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkippedMessages.ProtoReflect.Descriptor instead.
 func (*SkippedMessages) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SkippedMessages) GetReason() SkipReason {
@@ -2982,7 +3240,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2994,7 +3252,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3007,7 +3265,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Topic) GetName() string {
@@ -3054,7 +3312,7 @@ type Binding struct {
 
 func (x *Binding) Reset() {
 	*x = Binding{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3066,7 +3324,7 @@ func (x *Binding) String() string {
 func (*Binding) ProtoMessage() {}
 
 func (x *Binding) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3079,7 +3337,7 @@ func (x *Binding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Binding.ProtoReflect.Descriptor instead.
 func (*Binding) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Binding) GetQueue() string {
@@ -3113,7 +3371,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3125,7 +3383,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3138,7 +3396,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *CreateTopicRequest) GetName() string {
@@ -3158,7 +3416,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3170,7 +3428,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3183,7 +3441,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -3205,7 +3463,7 @@ type UpdateTopicRequest struct {
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3217,7 +3475,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3230,7 +3488,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *UpdateTopicRequest) GetName() string {
@@ -3257,7 +3515,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3269,7 +3527,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3282,7 +3540,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -3304,7 +3562,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3316,7 +3574,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3329,7 +3587,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -3358,7 +3616,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3370,7 +3628,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3383,7 +3641,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -3410,7 +3668,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3422,7 +3680,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3435,7 +3693,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -3453,7 +3711,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3465,7 +3723,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3478,7 +3736,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
 }
 
 type CreateBindingRequest struct {
@@ -3493,7 +3751,7 @@ type CreateBindingRequest struct {
 
 func (x *CreateBindingRequest) Reset() {
 	*x = CreateBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3505,7 +3763,7 @@ func (x *CreateBindingRequest) String() string {
 func (*CreateBindingRequest) ProtoMessage() {}
 
 func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3518,7 +3776,7 @@ func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingRequest.ProtoReflect.Descriptor instead.
 func (*CreateBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *CreateBindingRequest) GetTopic() string {
@@ -3543,7 +3801,7 @@ type CreateBindingResponse struct {
 
 func (x *CreateBindingResponse) Reset() {
 	*x = CreateBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3555,7 +3813,7 @@ func (x *CreateBindingResponse) String() string {
 func (*CreateBindingResponse) ProtoMessage() {}
 
 func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3568,7 +3826,7 @@ func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingResponse.ProtoReflect.Descriptor instead.
 func (*CreateBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
 }
 
 type DeleteBindingRequest struct {
@@ -3583,7 +3841,7 @@ type DeleteBindingRequest struct {
 
 func (x *DeleteBindingRequest) Reset() {
 	*x = DeleteBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3595,7 +3853,7 @@ func (x *DeleteBindingRequest) String() string {
 func (*DeleteBindingRequest) ProtoMessage() {}
 
 func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3608,7 +3866,7 @@ func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *DeleteBindingRequest) GetTopic() string {
@@ -3633,7 +3891,7 @@ type DeleteBindingResponse struct {
 
 func (x *DeleteBindingResponse) Reset() {
 	*x = DeleteBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3645,7 +3903,7 @@ func (x *DeleteBindingResponse) String() string {
 func (*DeleteBindingResponse) ProtoMessage() {}
 
 func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3658,7 +3916,7 @@ func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
 }
 
 // The configuration of a schedule.
@@ -3694,7 +3952,7 @@ type ScheduleSpec struct {
 
 func (x *ScheduleSpec) Reset() {
 	*x = ScheduleSpec{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3706,7 +3964,7 @@ func (x *ScheduleSpec) String() string {
 func (*ScheduleSpec) ProtoMessage() {}
 
 func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3719,7 +3977,7 @@ func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleSpec.ProtoReflect.Descriptor instead.
 func (*ScheduleSpec) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ScheduleSpec) GetCron() string {
@@ -3797,14 +4055,16 @@ type Schedule struct {
 	// When the schedule last skipped a time. Unset if that has never happened.
 	LastSkippedAt *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=last_skipped_at,json=lastSkippedAt,proto3" json:"last_skipped_at,omitempty"`
 	// The reason why the schedule cannot publish, and the remedy. Empty if nothing is wrong.
-	Problem       string `protobuf:"bytes,10,opt,name=problem,proto3" json:"problem,omitempty"`
+	Problem string `protobuf:"bytes,10,opt,name=problem,proto3" json:"problem,omitempty"`
+	// The caller's permissions on the schedule's queue; see `GetQueueResponse.permissions`.
+	Permissions   []Permission `protobuf:"varint,11,rep,packed,name=permissions,proto3,enum=bbq.v1.Permission" json:"permissions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Schedule) Reset() {
 	*x = Schedule{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3816,7 +4076,7 @@ func (x *Schedule) String() string {
 func (*Schedule) ProtoMessage() {}
 
 func (x *Schedule) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3829,7 +4089,7 @@ func (x *Schedule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Schedule.ProtoReflect.Descriptor instead.
 func (*Schedule) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Schedule) GetName() string {
@@ -3902,6 +4162,13 @@ func (x *Schedule) GetProblem() string {
 	return ""
 }
 
+func (x *Schedule) GetPermissions() []Permission {
+	if x != nil {
+		return x.Permissions
+	}
+	return nil
+}
+
 type CreateScheduleRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The schedule name; see `Schedule.name`.
@@ -3916,7 +4183,7 @@ type CreateScheduleRequest struct {
 
 func (x *CreateScheduleRequest) Reset() {
 	*x = CreateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3928,7 +4195,7 @@ func (x *CreateScheduleRequest) String() string {
 func (*CreateScheduleRequest) ProtoMessage() {}
 
 func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3941,7 +4208,7 @@ func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*CreateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *CreateScheduleRequest) GetName() string {
@@ -3975,7 +4242,7 @@ type CreateScheduleResponse struct {
 
 func (x *CreateScheduleResponse) Reset() {
 	*x = CreateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3987,7 +4254,7 @@ func (x *CreateScheduleResponse) String() string {
 func (*CreateScheduleResponse) ProtoMessage() {}
 
 func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4000,7 +4267,7 @@ func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*CreateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *CreateScheduleResponse) GetSchedule() *Schedule {
@@ -4020,7 +4287,7 @@ type GetScheduleRequest struct {
 
 func (x *GetScheduleRequest) Reset() {
 	*x = GetScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4032,7 +4299,7 @@ func (x *GetScheduleRequest) String() string {
 func (*GetScheduleRequest) ProtoMessage() {}
 
 func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4045,7 +4312,7 @@ func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleRequest.ProtoReflect.Descriptor instead.
 func (*GetScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *GetScheduleRequest) GetName() string {
@@ -4065,7 +4332,7 @@ type GetScheduleResponse struct {
 
 func (x *GetScheduleResponse) Reset() {
 	*x = GetScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4077,7 +4344,7 @@ func (x *GetScheduleResponse) String() string {
 func (*GetScheduleResponse) ProtoMessage() {}
 
 func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4090,7 +4357,7 @@ func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleResponse.ProtoReflect.Descriptor instead.
 func (*GetScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *GetScheduleResponse) GetSchedule() *Schedule {
@@ -4114,7 +4381,7 @@ type ListSchedulesRequest struct {
 
 func (x *ListSchedulesRequest) Reset() {
 	*x = ListSchedulesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4126,7 +4393,7 @@ func (x *ListSchedulesRequest) String() string {
 func (*ListSchedulesRequest) ProtoMessage() {}
 
 func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4139,7 +4406,7 @@ func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesRequest.ProtoReflect.Descriptor instead.
 func (*ListSchedulesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListSchedulesRequest) GetPageSize() uint32 {
@@ -4175,7 +4442,7 @@ type ListSchedulesResponse struct {
 
 func (x *ListSchedulesResponse) Reset() {
 	*x = ListSchedulesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4187,7 +4454,7 @@ func (x *ListSchedulesResponse) String() string {
 func (*ListSchedulesResponse) ProtoMessage() {}
 
 func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4200,7 +4467,7 @@ func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesResponse.ProtoReflect.Descriptor instead.
 func (*ListSchedulesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListSchedulesResponse) GetSchedules() []*Schedule {
@@ -4223,8 +4490,9 @@ type UpdateScheduleRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The new configuration; see `update_mask`.
 	Spec *ScheduleSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
-	// The fields of `spec` to change, such as `paused`. Required, unless `allow_missing` is true: an empty mask
-	// then replaces the whole configuration with `spec`, except that a paused schedule stays paused.
+	// The fields of `spec` to change, such as `paused`. Within the message, `message.body`, `message.attributes`,
+	// `message.kind`, `message.id` and `message.if_exists` can be changed alone. Required, unless `allow_missing` is
+	// true: an empty mask then replaces the whole configuration with `spec`, except that a paused schedule stays paused.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// Dry run: returns the response or error that the call would produce now, and changes nothing.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
@@ -4236,7 +4504,7 @@ type UpdateScheduleRequest struct {
 
 func (x *UpdateScheduleRequest) Reset() {
 	*x = UpdateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4248,7 +4516,7 @@ func (x *UpdateScheduleRequest) String() string {
 func (*UpdateScheduleRequest) ProtoMessage() {}
 
 func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4261,7 +4529,7 @@ func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *UpdateScheduleRequest) GetName() string {
@@ -4309,7 +4577,7 @@ type UpdateScheduleResponse struct {
 
 func (x *UpdateScheduleResponse) Reset() {
 	*x = UpdateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4321,7 +4589,7 @@ func (x *UpdateScheduleResponse) String() string {
 func (*UpdateScheduleResponse) ProtoMessage() {}
 
 func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4334,7 +4602,7 @@ func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *UpdateScheduleResponse) GetSchedule() *Schedule {
@@ -4354,7 +4622,7 @@ type DeleteScheduleRequest struct {
 
 func (x *DeleteScheduleRequest) Reset() {
 	*x = DeleteScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4366,7 +4634,7 @@ func (x *DeleteScheduleRequest) String() string {
 func (*DeleteScheduleRequest) ProtoMessage() {}
 
 func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4379,7 +4647,7 @@ func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleRequest.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *DeleteScheduleRequest) GetName() string {
@@ -4397,7 +4665,7 @@ type DeleteScheduleResponse struct {
 
 func (x *DeleteScheduleResponse) Reset() {
 	*x = DeleteScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4409,7 +4677,7 @@ func (x *DeleteScheduleResponse) String() string {
 func (*DeleteScheduleResponse) ProtoMessage() {}
 
 func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4422,7 +4690,7 @@ func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleResponse.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
 }
 
 type RunScheduleRequest struct {
@@ -4435,7 +4703,7 @@ type RunScheduleRequest struct {
 
 func (x *RunScheduleRequest) Reset() {
 	*x = RunScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4447,7 +4715,7 @@ func (x *RunScheduleRequest) String() string {
 func (*RunScheduleRequest) ProtoMessage() {}
 
 func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4460,7 +4728,7 @@ func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunScheduleRequest.ProtoReflect.Descriptor instead.
 func (*RunScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RunScheduleRequest) GetName() string {
@@ -4483,7 +4751,7 @@ type RunScheduleResponse struct {
 
 func (x *RunScheduleResponse) Reset() {
 	*x = RunScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4495,7 +4763,7 @@ func (x *RunScheduleResponse) String() string {
 func (*RunScheduleResponse) ProtoMessage() {}
 
 func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4508,7 +4776,7 @@ func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunScheduleResponse.ProtoReflect.Descriptor instead.
 func (*RunScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *RunScheduleResponse) GetSequence() uint64 {
@@ -4538,7 +4806,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4550,7 +4818,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4563,7 +4831,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Grant) GetPermission() Permission {
@@ -4608,7 +4876,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4620,7 +4888,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4633,7 +4901,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *Token) GetId() string {
@@ -4711,7 +4979,7 @@ type SqsAccess struct {
 
 func (x *SqsAccess) Reset() {
 	*x = SqsAccess{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4723,7 +4991,7 @@ func (x *SqsAccess) String() string {
 func (*SqsAccess) ProtoMessage() {}
 
 func (x *SqsAccess) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4736,7 +5004,7 @@ func (x *SqsAccess) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqsAccess.ProtoReflect.Descriptor instead.
 func (*SqsAccess) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *SqsAccess) GetNamespace() string {
@@ -4771,7 +5039,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4783,7 +5051,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4796,7 +5064,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -4856,7 +5124,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4868,7 +5136,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4881,7 +5149,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -4917,7 +5185,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4929,7 +5197,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4942,7 +5210,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ListTokensRequest) GetPageSize() uint32 {
@@ -4971,7 +5239,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4983,7 +5251,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4996,7 +5264,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -5025,7 +5293,7 @@ type RotateTokenRequest struct {
 
 func (x *RotateTokenRequest) Reset() {
 	*x = RotateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5037,7 +5305,7 @@ func (x *RotateTokenRequest) String() string {
 func (*RotateTokenRequest) ProtoMessage() {}
 
 func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5050,7 +5318,7 @@ func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenRequest.ProtoReflect.Descriptor instead.
 func (*RotateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *RotateTokenRequest) GetId() string {
@@ -5081,7 +5349,7 @@ type RotateTokenResponse struct {
 
 func (x *RotateTokenResponse) Reset() {
 	*x = RotateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5093,7 +5361,7 @@ func (x *RotateTokenResponse) String() string {
 func (*RotateTokenResponse) ProtoMessage() {}
 
 func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5106,7 +5374,7 @@ func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenResponse.ProtoReflect.Descriptor instead.
 func (*RotateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *RotateTokenResponse) GetToken() *Token {
@@ -5140,7 +5408,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5152,7 +5420,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5165,7 +5433,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -5185,7 +5453,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5197,7 +5465,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5210,7 +5478,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *RevokeTokenResponse) GetSchedules() []string {
@@ -5228,7 +5496,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5240,7 +5508,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5253,7 +5521,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
 }
 
 type BackupResponse struct {
@@ -5268,7 +5536,7 @@ type BackupResponse struct {
 
 func (x *BackupResponse) Reset() {
 	*x = BackupResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5280,7 +5548,7 @@ func (x *BackupResponse) String() string {
 func (*BackupResponse) ProtoMessage() {}
 
 func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5293,7 +5561,7 @@ func (x *BackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
 func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *BackupResponse) GetData() []byte {
@@ -5325,7 +5593,7 @@ type ListLeasesRequest struct {
 
 func (x *ListLeasesRequest) Reset() {
 	*x = ListLeasesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5337,7 +5605,7 @@ func (x *ListLeasesRequest) String() string {
 func (*ListLeasesRequest) ProtoMessage() {}
 
 func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5350,7 +5618,7 @@ func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *ListLeasesRequest) GetQueue() string {
@@ -5387,7 +5655,7 @@ type ListLeasesResponse struct {
 
 func (x *ListLeasesResponse) Reset() {
 	*x = ListLeasesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5399,7 +5667,7 @@ func (x *ListLeasesResponse) String() string {
 func (*ListLeasesResponse) ProtoMessage() {}
 
 func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5412,7 +5680,7 @@ func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ListLeasesResponse) GetLeases() []*Lease {
@@ -5461,7 +5729,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5473,7 +5741,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5486,7 +5754,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *Lease) GetSequence() uint64 {
@@ -5585,7 +5853,7 @@ type ListOutcomesRequest struct {
 
 func (x *ListOutcomesRequest) Reset() {
 	*x = ListOutcomesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5597,7 +5865,7 @@ func (x *ListOutcomesRequest) String() string {
 func (*ListOutcomesRequest) ProtoMessage() {}
 
 func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5610,7 +5878,7 @@ func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOutcomesRequest.ProtoReflect.Descriptor instead.
 func (*ListOutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *ListOutcomesRequest) GetQueue() string {
@@ -5686,7 +5954,7 @@ type ListOutcomesResponse struct {
 
 func (x *ListOutcomesResponse) Reset() {
 	*x = ListOutcomesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5698,7 +5966,7 @@ func (x *ListOutcomesResponse) String() string {
 func (*ListOutcomesResponse) ProtoMessage() {}
 
 func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5711,7 +5979,7 @@ func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOutcomesResponse.ProtoReflect.Descriptor instead.
 func (*ListOutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ListOutcomesResponse) GetOutcomes() []*MessageStatus {
@@ -5750,7 +6018,7 @@ type ListConsumersRequest struct {
 
 func (x *ListConsumersRequest) Reset() {
 	*x = ListConsumersRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5762,7 +6030,7 @@ func (x *ListConsumersRequest) String() string {
 func (*ListConsumersRequest) ProtoMessage() {}
 
 func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5775,7 +6043,7 @@ func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *ListConsumersRequest) GetQueue() string {
@@ -5812,7 +6080,7 @@ type ListConsumersResponse struct {
 
 func (x *ListConsumersResponse) Reset() {
 	*x = ListConsumersResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5824,7 +6092,7 @@ func (x *ListConsumersResponse) String() string {
 func (*ListConsumersResponse) ProtoMessage() {}
 
 func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5837,7 +6105,7 @@ func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ListConsumersResponse) GetConsumers() []*Consumer {
@@ -5888,7 +6156,7 @@ type Consumer struct {
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5900,7 +6168,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5913,7 +6181,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *Consumer) GetQueue() string {
@@ -6008,7 +6276,7 @@ type ListFailuresRequest struct {
 
 func (x *ListFailuresRequest) Reset() {
 	*x = ListFailuresRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6020,7 +6288,7 @@ func (x *ListFailuresRequest) String() string {
 func (*ListFailuresRequest) ProtoMessage() {}
 
 func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6033,7 +6301,7 @@ func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresRequest.ProtoReflect.Descriptor instead.
 func (*ListFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ListFailuresRequest) GetQueue() string {
@@ -6074,7 +6342,7 @@ type ListFailuresResponse struct {
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6086,7 +6354,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6099,7 +6367,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
@@ -6130,21 +6398,24 @@ type FailureGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Identifies the group in a `MessageSelector`. The ID depends only on `summary`.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The first line of the error, with `*` for the words that tend to vary, such as numbers and addresses.
+	// The first line of the error or, for a traceback, the line with the exception. IDs, counts and addresses are
+	// replaced by `*`, but exception names and status codes stay.
 	Summary string `protobuf:"bytes,2,opt,name=summary,proto3" json:"summary,omitempty"`
 	// The number of messages that wait for a retry.
 	Retrying uint64 `protobuf:"varint,3,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	// The number of dead letters.
 	Dead uint64 `protobuf:"varint,4,opt,name=dead,proto3" json:"dead,omitempty"`
 	// The messages that failed last, latest first: up to 3, or up to 50 if the selector has a `group_id`.
-	Examples      []*FailedMessage `protobuf:"bytes,5,rep,name=examples,proto3" json:"examples,omitempty"`
+	Examples []*FailedMessage `protobuf:"bytes,5,rep,name=examples,proto3" json:"examples,omitempty"`
+	// The part of `retrying` that waits for another consumer; see `Failure.unhandled`.
+	Unhandled     uint64 `protobuf:"varint,6,opt,name=unhandled,proto3" json:"unhandled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FailureGroup) Reset() {
 	*x = FailureGroup{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6156,7 +6427,7 @@ func (x *FailureGroup) String() string {
 func (*FailureGroup) ProtoMessage() {}
 
 func (x *FailureGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6169,7 +6440,7 @@ func (x *FailureGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
 func (*FailureGroup) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *FailureGroup) GetId() string {
@@ -6207,6 +6478,13 @@ func (x *FailureGroup) GetExamples() []*FailedMessage {
 	return nil
 }
 
+func (x *FailureGroup) GetUnhandled() uint64 {
+	if x != nil {
+		return x.Unhandled
+	}
+	return 0
+}
+
 // A message that waits for a retry, or is a dead letter.
 //
 // Unstable: may change in a minor release before 1.0.
@@ -6238,7 +6516,7 @@ type FailedMessage struct {
 
 func (x *FailedMessage) Reset() {
 	*x = FailedMessage{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6250,7 +6528,7 @@ func (x *FailedMessage) String() string {
 func (*FailedMessage) ProtoMessage() {}
 
 func (x *FailedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6263,7 +6541,7 @@ func (x *FailedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailedMessage.ProtoReflect.Descriptor instead.
 func (*FailedMessage) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *FailedMessage) GetQueue() string {
@@ -6358,7 +6636,7 @@ type ExplainDeliveryRequest struct {
 
 func (x *ExplainDeliveryRequest) Reset() {
 	*x = ExplainDeliveryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6370,7 +6648,7 @@ func (x *ExplainDeliveryRequest) String() string {
 func (*ExplainDeliveryRequest) ProtoMessage() {}
 
 func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6383,7 +6661,7 @@ func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{89}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ExplainDeliveryRequest) GetTarget() isExplainDeliveryRequest_Target {
@@ -6466,7 +6744,7 @@ type ExplainDeliveryResponse struct {
 
 func (x *ExplainDeliveryResponse) Reset() {
 	*x = ExplainDeliveryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6478,7 +6756,7 @@ func (x *ExplainDeliveryResponse) String() string {
 func (*ExplainDeliveryResponse) ProtoMessage() {}
 
 func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6491,7 +6769,7 @@ func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{90}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *ExplainDeliveryResponse) GetBlockedReason() BlockedReason {
@@ -6526,7 +6804,7 @@ type GetStatsHistoryRequest struct {
 
 func (x *GetStatsHistoryRequest) Reset() {
 	*x = GetStatsHistoryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[91]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6538,7 +6816,7 @@ func (x *GetStatsHistoryRequest) String() string {
 func (*GetStatsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[91]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6551,7 +6829,7 @@ func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{91}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *GetStatsHistoryRequest) GetQueue() string {
@@ -6577,7 +6855,7 @@ type GetStatsHistoryResponse struct {
 
 func (x *GetStatsHistoryResponse) Reset() {
 	*x = GetStatsHistoryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[92]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6589,7 +6867,7 @@ func (x *GetStatsHistoryResponse) String() string {
 func (*GetStatsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[92]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6602,7 +6880,7 @@ func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{92}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *GetStatsHistoryResponse) GetIntervals() []*StatsInterval {
@@ -6647,7 +6925,7 @@ type StatsInterval struct {
 
 func (x *StatsInterval) Reset() {
 	*x = StatsInterval{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[93]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6659,7 +6937,7 @@ func (x *StatsInterval) String() string {
 func (*StatsInterval) ProtoMessage() {}
 
 func (x *StatsInterval) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[93]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6672,7 +6950,7 @@ func (x *StatsInterval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsInterval.ProtoReflect.Descriptor instead.
 func (*StatsInterval) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{93}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *StatsInterval) GetStartedAt() *timestamppb.Timestamp {
@@ -6725,7 +7003,7 @@ type WatchStatsRequest struct {
 
 func (x *WatchStatsRequest) Reset() {
 	*x = WatchStatsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[94]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6737,7 +7015,7 @@ func (x *WatchStatsRequest) String() string {
 func (*WatchStatsRequest) ProtoMessage() {}
 
 func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[94]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6750,7 +7028,7 @@ func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsRequest.ProtoReflect.Descriptor instead.
 func (*WatchStatsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{94}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *WatchStatsRequest) GetQueue() string {
@@ -6789,7 +7067,7 @@ type WatchStatsResponse struct {
 
 func (x *WatchStatsResponse) Reset() {
 	*x = WatchStatsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[95]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6801,7 +7079,7 @@ func (x *WatchStatsResponse) String() string {
 func (*WatchStatsResponse) ProtoMessage() {}
 
 func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[95]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6814,7 +7092,7 @@ func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsResponse.ProtoReflect.Descriptor instead.
 func (*WatchStatsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{95}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *WatchStatsResponse) GetSampledAt() *timestamppb.Timestamp {
@@ -6856,13 +7134,15 @@ type QueueReport struct {
 	AckedPerSecond float64 `protobuf:"fixed64,5,opt,name=acked_per_second,json=ackedPerSecond,proto3" json:"acked_per_second,omitempty"`
 	// Messages redelivered per second.
 	RedeliveredPerSecond float64 `protobuf:"fixed64,6,opt,name=redelivered_per_second,json=redeliveredPerSecond,proto3" json:"redelivered_per_second,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The queue's setting `paused`.
+	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *QueueReport) Reset() {
 	*x = QueueReport{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[96]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6874,7 +7154,7 @@ func (x *QueueReport) String() string {
 func (*QueueReport) ProtoMessage() {}
 
 func (x *QueueReport) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[96]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6887,7 +7167,7 @@ func (x *QueueReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueReport.ProtoReflect.Descriptor instead.
 func (*QueueReport) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{96}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *QueueReport) GetQueue() string {
@@ -6932,6 +7212,13 @@ func (x *QueueReport) GetRedeliveredPerSecond() float64 {
 	return 0
 }
 
+func (x *QueueReport) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
 // Unstable: may change in a minor release before 1.0.
 type CreateWebLoginRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -6941,7 +7228,7 @@ type CreateWebLoginRequest struct {
 
 func (x *CreateWebLoginRequest) Reset() {
 	*x = CreateWebLoginRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[97]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6953,7 +7240,7 @@ func (x *CreateWebLoginRequest) String() string {
 func (*CreateWebLoginRequest) ProtoMessage() {}
 
 func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[97]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6966,7 +7253,7 @@ func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginRequest.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{97}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{100}
 }
 
 // Unstable: may change in a minor release before 1.0.
@@ -6989,7 +7276,7 @@ type CreateWebLoginResponse struct {
 
 func (x *CreateWebLoginResponse) Reset() {
 	*x = CreateWebLoginResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[98]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7001,7 +7288,7 @@ func (x *CreateWebLoginResponse) String() string {
 func (*CreateWebLoginResponse) ProtoMessage() {}
 
 func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[98]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7014,7 +7301,7 @@ func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginResponse.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{98}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *CreateWebLoginResponse) GetUrl() string {
@@ -7050,13 +7337,14 @@ var File_bbq_v1_admin_service_proto protoreflect.FileDescriptor
 const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"\x1abbq/v1/admin_service.proto\x12\x06bbq.v1\x1a\x14bbq/v1/message.proto\x1a\x12bbq/v1/queue.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x12\n" +
-	"\x10GetServerRequest\"\xa1\x01\n" +
+	"\x10GetServerRequest\"\xd7\x01\n" +
 	"\x11GetServerResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12,\n" +
 	"\x06limits\x18\x02 \x01(\v2\x14.bbq.v1.ServerLimitsR\x06limits\x12\x1d\n" +
 	"\n" +
 	"token_name\x18\x03 \x01(\tR\ttokenName\x12%\n" +
-	"\x06grants\x18\x04 \x03(\v2\r.bbq.v1.GrantR\x06grants\"\xcf\x01\n" +
+	"\x06grants\x18\x04 \x03(\v2\r.bbq.v1.GrantR\x06grants\x124\n" +
+	"\vpermissions\x18\x05 \x03(\x0e2\x12.bbq.v1.PermissionR\vpermissions\"\xcf\x01\n" +
 	"\fServerLimits\x12#\n" +
 	"\rmessage_bytes\x18\x01 \x01(\x04R\fmessageBytes\x12#\n" +
 	"\rrequest_bytes\x18\x02 \x01(\x04R\frequestBytes\x12\x1f\n" +
@@ -7075,9 +7363,10 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x13CreateQueueResponse\x12#\n" +
 	"\x05queue\x18\x01 \x01(\v2\r.bbq.v1.QueueR\x05queue\"%\n" +
 	"\x0fGetQueueRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"7\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"m\n" +
 	"\x10GetQueueResponse\x12#\n" +
-	"\x05queue\x18\x01 \x01(\v2\r.bbq.v1.QueueR\x05queue\"g\n" +
+	"\x05queue\x18\x01 \x01(\v2\r.bbq.v1.QueueR\x05queue\x124\n" +
+	"\vpermissions\x18\x02 \x03(\x0e2\x12.bbq.v1.PermissionR\vpermissions\"g\n" +
 	"\x11ListQueuesRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
@@ -7101,16 +7390,23 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aA\n" +
 	"\x13ExpectedLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\":\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"r\n" +
 	"\x13UpdateQueueResponse\x12#\n" +
-	"\x05queue\x18\x01 \x01(\v2\r.bbq.v1.QueueR\x05queue\"(\n" +
+	"\x05queue\x18\x01 \x01(\v2\r.bbq.v1.QueueR\x05queue\x126\n" +
+	"\fside_effects\x18\x02 \x01(\v2\x13.bbq.v1.SideEffectsR\vsideEffects\"\xb8\x01\n" +
+	"\vSideEffects\x12\x1a\n" +
+	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12'\n" +
+	"\x0fexcess_messages\x18\x02 \x01(\x04R\x0eexcessMessages\x12\x1a\n" +
+	"\boutcomes\x18\x03 \x01(\x04R\boutcomes\x12#\n" +
+	"\rmore_messages\x18\x04 \x01(\bR\fmoreMessages\x12#\n" +
+	"\rmore_outcomes\x18\x05 \x01(\bR\fmoreOutcomes\"(\n" +
 	"\x12DeleteQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x15\n" +
 	"\x13DeleteQueueResponse\"'\n" +
 	"\x11PurgeQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\",\n" +
 	"\x12PurgeQueueResponse\x12\x16\n" +
-	"\x06purged\x18\x01 \x01(\x04R\x06purged\"\xe6\x03\n" +
+	"\x06purged\x18\x01 \x01(\x04R\x06purged\"\x9c\x04\n" +
 	"\x0fMessageSelector\x12\x1c\n" +
 	"\tsequences\x18\x01 \x03(\x04R\tsequences\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12G\n" +
@@ -7126,10 +7422,13 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\fordering_key\x18\n" +
 	" \x01(\tR\vorderingKey\x12\x0e\n" +
 	"\x02id\x18\v \x01(\tR\x02id\x12)\n" +
-	"\x10source_sequences\x18\f \x03(\x04R\x0fsourceSequences\x1a=\n" +
+	"\x10source_sequences\x18\f \x03(\x04R\x0fsourceSequences\x12$\n" +
+	"\vdead_letter\x18\r \x01(\bH\x00R\n" +
+	"deadLetter\x88\x01\x01\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9c\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x0e\n" +
+	"\f_dead_letter\"\x9c\x01\n" +
 	"\x13PeekMessagesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
 	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1b\n" +
@@ -7139,7 +7438,20 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x14PeekMessagesResponse\x121\n" +
 	"\bmessages\x18\x01 \x03(\v2\x15.bbq.v1.PeekedMessageR\bmessages\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x14\n" +
-	"\x05queue\x18\x03 \x01(\tR\x05queue\"\xba\x03\n" +
+	"\x05queue\x18\x03 \x01(\tR\x05queue\"\x80\x01\n" +
+	"\x14CountMessagesRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
+	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\xb4\x02\n" +
+	"\x15CountMessagesResponse\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\x04R\x05count\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12(\n" +
+	"\x10start_page_token\x18\x03 \x01(\tR\x0estartPageToken\x12k\n" +
+	"\x16dead_letters_by_source\x18\x04 \x03(\v26.bbq.v1.CountMessagesResponse.DeadLettersBySourceEntryR\x13deadLettersBySource\x1aF\n" +
+	"\x18DeadLettersBySourceEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xba\x03\n" +
 	"\rPeekedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12\x1a\n" +
@@ -7297,7 +7609,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\amessage\x18\x04 \x01(\v2\x0f.bbq.v1.MessageR\amessage\x12,\n" +
 	"\x06missed\x18\x05 \x01(\x0e2\x14.bbq.v1.MissedPolicyR\x06missed\x12<\n" +
 	"\fmissed_after\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\vmissedAfter\x12\x16\n" +
-	"\x06paused\x18\a \x01(\bR\x06paused\"\xb2\x03\n" +
+	"\x06paused\x18\a \x01(\bR\x06paused\"\xe8\x03\n" +
 	"\bSchedule\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
 	"\x04spec\x18\x02 \x01(\v2\x14.bbq.v1.ScheduleSpecR\x04spec\x129\n" +
@@ -7310,7 +7622,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\askipped\x18\b \x01(\x04R\askipped\x12B\n" +
 	"\x0flast_skipped_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\rlastSkippedAt\x12\x18\n" +
 	"\aproblem\x18\n" +
-	" \x01(\tR\aproblem\"z\n" +
+	" \x01(\tR\aproblem\x124\n" +
+	"\vpermissions\x18\v \x03(\x0e2\x12.bbq.v1.PermissionR\vpermissions\"z\n" +
 	"\x15CreateScheduleRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
 	"\x04spec\x18\x02 \x01(\v2\x14.bbq.v1.ScheduleSpecR\x04spec\x12#\n" +
@@ -7469,13 +7782,14 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x14ListFailuresResponse\x12,\n" +
 	"\x06groups\x18\x01 \x03(\v2\x14.bbq.v1.FailureGroupR\x06groups\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12*\n" +
-	"\x11dead_letter_queue\x18\x03 \x01(\tR\x0fdeadLetterQueue\"\x9b\x01\n" +
+	"\x11dead_letter_queue\x18\x03 \x01(\tR\x0fdeadLetterQueue\"\xb9\x01\n" +
 	"\fFailureGroup\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\asummary\x18\x02 \x01(\tR\asummary\x12\x1a\n" +
 	"\bretrying\x18\x03 \x01(\x04R\bretrying\x12\x12\n" +
 	"\x04dead\x18\x04 \x01(\x04R\x04dead\x121\n" +
-	"\bexamples\x18\x05 \x03(\v2\x15.bbq.v1.FailedMessageR\bexamples\"\xd5\x02\n" +
+	"\bexamples\x18\x05 \x03(\v2\x15.bbq.v1.FailedMessageR\bexamples\x12\x1c\n" +
+	"\tunhandled\x18\x06 \x01(\x04R\tunhandled\"\xd5\x02\n" +
 	"\rFailedMessage\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x12\n" +
@@ -7529,14 +7843,15 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"sampled_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tsampledAt\x12+\n" +
 	"\x06queues\x18\x02 \x03(\v2\x13.bbq.v1.QueueReportR\x06queues\x12\x1c\n" +
-	"\ttruncated\x18\x03 \x01(\bR\ttruncated\"\x91\x02\n" +
+	"\ttruncated\x18\x03 \x01(\bR\ttruncated\"\xa9\x02\n" +
 	"\vQueueReport\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12(\n" +
 	"\x05stats\x18\x02 \x01(\v2\x12.bbq.v1.QueueStatsR\x05stats\x120\n" +
 	"\x14published_per_second\x18\x03 \x01(\x01R\x12publishedPerSecond\x120\n" +
 	"\x14delivered_per_second\x18\x04 \x01(\x01R\x12deliveredPerSecond\x12(\n" +
 	"\x10acked_per_second\x18\x05 \x01(\x01R\x0eackedPerSecond\x124\n" +
-	"\x16redelivered_per_second\x18\x06 \x01(\x01R\x14redeliveredPerSecond\"\x17\n" +
+	"\x16redelivered_per_second\x18\x06 \x01(\x01R\x14redeliveredPerSecond\x12\x16\n" +
+	"\x06paused\x18\a \x01(\bR\x06paused\"\x17\n" +
 	"\x15CreateWebLoginRequest\"\x80\x01\n" +
 	"\x16CreateWebLoginResponse\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
@@ -7604,7 +7919,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x16BLOCKED_REASON_DROPPED\x10\x18\x12(\n" +
 	"$BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT\x10\x19\x12\x17\n" +
 	"\x13BLOCKED_REASON_HELD\x10\x1a\x12\x1c\n" +
-	"\x18BLOCKED_REASON_UNHANDLED\x10\x1b2\xd9\x17\n" +
+	"\x18BLOCKED_REASON_UNHANDLED\x10\x1b2\xac\x18\n" +
 	"\fAdminService\x12E\n" +
 	"\tGetServer\x12\x18.bbq.v1.GetServerRequest\x1a\x19.bbq.v1.GetServerResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateQueue\x12\x1a.bbq.v1.CreateQueueRequest\x1a\x1b.bbq.v1.CreateQueueResponse\"\x03\x90\x02\x02\x12B\n" +
@@ -7615,7 +7930,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\vDeleteQueue\x12\x1a.bbq.v1.DeleteQueueRequest\x1a\x1b.bbq.v1.DeleteQueueResponse\x12C\n" +
 	"\n" +
 	"PurgeQueue\x12\x19.bbq.v1.PurgeQueueRequest\x1a\x1a.bbq.v1.PurgeQueueResponse\x12N\n" +
-	"\fPeekMessages\x12\x1b.bbq.v1.PeekMessagesRequest\x1a\x1c.bbq.v1.PeekMessagesResponse\"\x03\x90\x02\x01\x12O\n" +
+	"\fPeekMessages\x12\x1b.bbq.v1.PeekMessagesRequest\x1a\x1c.bbq.v1.PeekMessagesResponse\"\x03\x90\x02\x01\x12Q\n" +
+	"\rCountMessages\x12\x1c.bbq.v1.CountMessagesRequest\x1a\x1d.bbq.v1.CountMessagesResponse\"\x03\x90\x02\x01\x12O\n" +
 	"\x0eDeleteMessages\x12\x1d.bbq.v1.DeleteMessagesRequest\x1a\x1e.bbq.v1.DeleteMessagesResponse\x12R\n" +
 	"\x0fPromoteMessages\x12\x1e.bbq.v1.PromoteMessagesRequest\x1a\x1f.bbq.v1.PromoteMessagesResponse\x12R\n" +
 	"\x0fRedriveMessages\x12\x1e.bbq.v1.RedriveMessagesRequest\x1a\x1f.bbq.v1.RedriveMessagesResponse\x12H\n" +
@@ -7667,7 +7983,7 @@ func file_bbq_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 105)
+var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 109)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(MessageState)(0),               // 0: bbq.v1.MessageState
 	(SkipReason)(0),                 // 1: bbq.v1.SkipReason
@@ -7685,296 +8001,308 @@ var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(*ListQueuesResponse)(nil),      // 13: bbq.v1.ListQueuesResponse
 	(*UpdateQueueRequest)(nil),      // 14: bbq.v1.UpdateQueueRequest
 	(*UpdateQueueResponse)(nil),     // 15: bbq.v1.UpdateQueueResponse
-	(*DeleteQueueRequest)(nil),      // 16: bbq.v1.DeleteQueueRequest
-	(*DeleteQueueResponse)(nil),     // 17: bbq.v1.DeleteQueueResponse
-	(*PurgeQueueRequest)(nil),       // 18: bbq.v1.PurgeQueueRequest
-	(*PurgeQueueResponse)(nil),      // 19: bbq.v1.PurgeQueueResponse
-	(*MessageSelector)(nil),         // 20: bbq.v1.MessageSelector
-	(*PeekMessagesRequest)(nil),     // 21: bbq.v1.PeekMessagesRequest
-	(*PeekMessagesResponse)(nil),    // 22: bbq.v1.PeekMessagesResponse
-	(*PeekedMessage)(nil),           // 23: bbq.v1.PeekedMessage
-	(*DeadLetter)(nil),              // 24: bbq.v1.DeadLetter
-	(*Failure)(nil),                 // 25: bbq.v1.Failure
-	(*DeleteMessagesRequest)(nil),   // 26: bbq.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil),  // 27: bbq.v1.DeleteMessagesResponse
-	(*PromoteMessagesRequest)(nil),  // 28: bbq.v1.PromoteMessagesRequest
-	(*PromoteMessagesResponse)(nil), // 29: bbq.v1.PromoteMessagesResponse
-	(*RedriveMessagesRequest)(nil),  // 30: bbq.v1.RedriveMessagesRequest
-	(*RedriveMessagesResponse)(nil), // 31: bbq.v1.RedriveMessagesResponse
-	(*Hold)(nil),                    // 32: bbq.v1.Hold
-	(*UpdateHoldRequest)(nil),       // 33: bbq.v1.UpdateHoldRequest
-	(*UpdateHoldResponse)(nil),      // 34: bbq.v1.UpdateHoldResponse
-	(*ListHoldsRequest)(nil),        // 35: bbq.v1.ListHoldsRequest
-	(*ListHoldsResponse)(nil),       // 36: bbq.v1.ListHoldsResponse
-	(*ListBacklogsRequest)(nil),     // 37: bbq.v1.ListBacklogsRequest
-	(*ListBacklogsResponse)(nil),    // 38: bbq.v1.ListBacklogsResponse
-	(*Backlog)(nil),                 // 39: bbq.v1.Backlog
-	(*SkippedMessages)(nil),         // 40: bbq.v1.SkippedMessages
-	(*Topic)(nil),                   // 41: bbq.v1.Topic
-	(*Binding)(nil),                 // 42: bbq.v1.Binding
-	(*CreateTopicRequest)(nil),      // 43: bbq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),     // 44: bbq.v1.CreateTopicResponse
-	(*UpdateTopicRequest)(nil),      // 45: bbq.v1.UpdateTopicRequest
-	(*UpdateTopicResponse)(nil),     // 46: bbq.v1.UpdateTopicResponse
-	(*ListTopicsRequest)(nil),       // 47: bbq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),      // 48: bbq.v1.ListTopicsResponse
-	(*DeleteTopicRequest)(nil),      // 49: bbq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),     // 50: bbq.v1.DeleteTopicResponse
-	(*CreateBindingRequest)(nil),    // 51: bbq.v1.CreateBindingRequest
-	(*CreateBindingResponse)(nil),   // 52: bbq.v1.CreateBindingResponse
-	(*DeleteBindingRequest)(nil),    // 53: bbq.v1.DeleteBindingRequest
-	(*DeleteBindingResponse)(nil),   // 54: bbq.v1.DeleteBindingResponse
-	(*ScheduleSpec)(nil),            // 55: bbq.v1.ScheduleSpec
-	(*Schedule)(nil),                // 56: bbq.v1.Schedule
-	(*CreateScheduleRequest)(nil),   // 57: bbq.v1.CreateScheduleRequest
-	(*CreateScheduleResponse)(nil),  // 58: bbq.v1.CreateScheduleResponse
-	(*GetScheduleRequest)(nil),      // 59: bbq.v1.GetScheduleRequest
-	(*GetScheduleResponse)(nil),     // 60: bbq.v1.GetScheduleResponse
-	(*ListSchedulesRequest)(nil),    // 61: bbq.v1.ListSchedulesRequest
-	(*ListSchedulesResponse)(nil),   // 62: bbq.v1.ListSchedulesResponse
-	(*UpdateScheduleRequest)(nil),   // 63: bbq.v1.UpdateScheduleRequest
-	(*UpdateScheduleResponse)(nil),  // 64: bbq.v1.UpdateScheduleResponse
-	(*DeleteScheduleRequest)(nil),   // 65: bbq.v1.DeleteScheduleRequest
-	(*DeleteScheduleResponse)(nil),  // 66: bbq.v1.DeleteScheduleResponse
-	(*RunScheduleRequest)(nil),      // 67: bbq.v1.RunScheduleRequest
-	(*RunScheduleResponse)(nil),     // 68: bbq.v1.RunScheduleResponse
-	(*Grant)(nil),                   // 69: bbq.v1.Grant
-	(*Token)(nil),                   // 70: bbq.v1.Token
-	(*SqsAccess)(nil),               // 71: bbq.v1.SqsAccess
-	(*CreateTokenRequest)(nil),      // 72: bbq.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 73: bbq.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 74: bbq.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 75: bbq.v1.ListTokensResponse
-	(*RotateTokenRequest)(nil),      // 76: bbq.v1.RotateTokenRequest
-	(*RotateTokenResponse)(nil),     // 77: bbq.v1.RotateTokenResponse
-	(*RevokeTokenRequest)(nil),      // 78: bbq.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 79: bbq.v1.RevokeTokenResponse
-	(*BackupRequest)(nil),           // 80: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),          // 81: bbq.v1.BackupResponse
-	(*ListLeasesRequest)(nil),       // 82: bbq.v1.ListLeasesRequest
-	(*ListLeasesResponse)(nil),      // 83: bbq.v1.ListLeasesResponse
-	(*Lease)(nil),                   // 84: bbq.v1.Lease
-	(*ListOutcomesRequest)(nil),     // 85: bbq.v1.ListOutcomesRequest
-	(*ListOutcomesResponse)(nil),    // 86: bbq.v1.ListOutcomesResponse
-	(*ListConsumersRequest)(nil),    // 87: bbq.v1.ListConsumersRequest
-	(*ListConsumersResponse)(nil),   // 88: bbq.v1.ListConsumersResponse
-	(*Consumer)(nil),                // 89: bbq.v1.Consumer
-	(*ListFailuresRequest)(nil),     // 90: bbq.v1.ListFailuresRequest
-	(*ListFailuresResponse)(nil),    // 91: bbq.v1.ListFailuresResponse
-	(*FailureGroup)(nil),            // 92: bbq.v1.FailureGroup
-	(*FailedMessage)(nil),           // 93: bbq.v1.FailedMessage
-	(*ExplainDeliveryRequest)(nil),  // 94: bbq.v1.ExplainDeliveryRequest
-	(*ExplainDeliveryResponse)(nil), // 95: bbq.v1.ExplainDeliveryResponse
-	(*GetStatsHistoryRequest)(nil),  // 96: bbq.v1.GetStatsHistoryRequest
-	(*GetStatsHistoryResponse)(nil), // 97: bbq.v1.GetStatsHistoryResponse
-	(*StatsInterval)(nil),           // 98: bbq.v1.StatsInterval
-	(*WatchStatsRequest)(nil),       // 99: bbq.v1.WatchStatsRequest
-	(*WatchStatsResponse)(nil),      // 100: bbq.v1.WatchStatsResponse
-	(*QueueReport)(nil),             // 101: bbq.v1.QueueReport
-	(*CreateWebLoginRequest)(nil),   // 102: bbq.v1.CreateWebLoginRequest
-	(*CreateWebLoginResponse)(nil),  // 103: bbq.v1.CreateWebLoginResponse
-	nil,                             // 104: bbq.v1.CreateQueueRequest.LabelsEntry
-	nil,                             // 105: bbq.v1.UpdateQueueRequest.LabelsEntry
-	nil,                             // 106: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	nil,                             // 107: bbq.v1.MessageSelector.AttributesEntry
-	nil,                             // 108: bbq.v1.Binding.AttributesEntry
-	nil,                             // 109: bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	(*QueueSettings)(nil),           // 110: bbq.v1.QueueSettings
-	(*Queue)(nil),                   // 111: bbq.v1.Queue
-	(*fieldmaskpb.FieldMask)(nil),   // 112: google.protobuf.FieldMask
-	(*timestamppb.Timestamp)(nil),   // 113: google.protobuf.Timestamp
-	(*Message)(nil),                 // 114: bbq.v1.Message
-	(*EarlierError)(nil),            // 115: bbq.v1.EarlierError
-	(*RateLimit)(nil),               // 116: bbq.v1.RateLimit
-	(*durationpb.Duration)(nil),     // 117: google.protobuf.Duration
-	(JobState)(0),                   // 118: bbq.v1.JobState
-	(*MessageStatus)(nil),           // 119: bbq.v1.MessageStatus
-	(*QueueStats)(nil),              // 120: bbq.v1.QueueStats
+	(*SideEffects)(nil),             // 16: bbq.v1.SideEffects
+	(*DeleteQueueRequest)(nil),      // 17: bbq.v1.DeleteQueueRequest
+	(*DeleteQueueResponse)(nil),     // 18: bbq.v1.DeleteQueueResponse
+	(*PurgeQueueRequest)(nil),       // 19: bbq.v1.PurgeQueueRequest
+	(*PurgeQueueResponse)(nil),      // 20: bbq.v1.PurgeQueueResponse
+	(*MessageSelector)(nil),         // 21: bbq.v1.MessageSelector
+	(*PeekMessagesRequest)(nil),     // 22: bbq.v1.PeekMessagesRequest
+	(*PeekMessagesResponse)(nil),    // 23: bbq.v1.PeekMessagesResponse
+	(*CountMessagesRequest)(nil),    // 24: bbq.v1.CountMessagesRequest
+	(*CountMessagesResponse)(nil),   // 25: bbq.v1.CountMessagesResponse
+	(*PeekedMessage)(nil),           // 26: bbq.v1.PeekedMessage
+	(*DeadLetter)(nil),              // 27: bbq.v1.DeadLetter
+	(*Failure)(nil),                 // 28: bbq.v1.Failure
+	(*DeleteMessagesRequest)(nil),   // 29: bbq.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil),  // 30: bbq.v1.DeleteMessagesResponse
+	(*PromoteMessagesRequest)(nil),  // 31: bbq.v1.PromoteMessagesRequest
+	(*PromoteMessagesResponse)(nil), // 32: bbq.v1.PromoteMessagesResponse
+	(*RedriveMessagesRequest)(nil),  // 33: bbq.v1.RedriveMessagesRequest
+	(*RedriveMessagesResponse)(nil), // 34: bbq.v1.RedriveMessagesResponse
+	(*Hold)(nil),                    // 35: bbq.v1.Hold
+	(*UpdateHoldRequest)(nil),       // 36: bbq.v1.UpdateHoldRequest
+	(*UpdateHoldResponse)(nil),      // 37: bbq.v1.UpdateHoldResponse
+	(*ListHoldsRequest)(nil),        // 38: bbq.v1.ListHoldsRequest
+	(*ListHoldsResponse)(nil),       // 39: bbq.v1.ListHoldsResponse
+	(*ListBacklogsRequest)(nil),     // 40: bbq.v1.ListBacklogsRequest
+	(*ListBacklogsResponse)(nil),    // 41: bbq.v1.ListBacklogsResponse
+	(*Backlog)(nil),                 // 42: bbq.v1.Backlog
+	(*SkippedMessages)(nil),         // 43: bbq.v1.SkippedMessages
+	(*Topic)(nil),                   // 44: bbq.v1.Topic
+	(*Binding)(nil),                 // 45: bbq.v1.Binding
+	(*CreateTopicRequest)(nil),      // 46: bbq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),     // 47: bbq.v1.CreateTopicResponse
+	(*UpdateTopicRequest)(nil),      // 48: bbq.v1.UpdateTopicRequest
+	(*UpdateTopicResponse)(nil),     // 49: bbq.v1.UpdateTopicResponse
+	(*ListTopicsRequest)(nil),       // 50: bbq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),      // 51: bbq.v1.ListTopicsResponse
+	(*DeleteTopicRequest)(nil),      // 52: bbq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),     // 53: bbq.v1.DeleteTopicResponse
+	(*CreateBindingRequest)(nil),    // 54: bbq.v1.CreateBindingRequest
+	(*CreateBindingResponse)(nil),   // 55: bbq.v1.CreateBindingResponse
+	(*DeleteBindingRequest)(nil),    // 56: bbq.v1.DeleteBindingRequest
+	(*DeleteBindingResponse)(nil),   // 57: bbq.v1.DeleteBindingResponse
+	(*ScheduleSpec)(nil),            // 58: bbq.v1.ScheduleSpec
+	(*Schedule)(nil),                // 59: bbq.v1.Schedule
+	(*CreateScheduleRequest)(nil),   // 60: bbq.v1.CreateScheduleRequest
+	(*CreateScheduleResponse)(nil),  // 61: bbq.v1.CreateScheduleResponse
+	(*GetScheduleRequest)(nil),      // 62: bbq.v1.GetScheduleRequest
+	(*GetScheduleResponse)(nil),     // 63: bbq.v1.GetScheduleResponse
+	(*ListSchedulesRequest)(nil),    // 64: bbq.v1.ListSchedulesRequest
+	(*ListSchedulesResponse)(nil),   // 65: bbq.v1.ListSchedulesResponse
+	(*UpdateScheduleRequest)(nil),   // 66: bbq.v1.UpdateScheduleRequest
+	(*UpdateScheduleResponse)(nil),  // 67: bbq.v1.UpdateScheduleResponse
+	(*DeleteScheduleRequest)(nil),   // 68: bbq.v1.DeleteScheduleRequest
+	(*DeleteScheduleResponse)(nil),  // 69: bbq.v1.DeleteScheduleResponse
+	(*RunScheduleRequest)(nil),      // 70: bbq.v1.RunScheduleRequest
+	(*RunScheduleResponse)(nil),     // 71: bbq.v1.RunScheduleResponse
+	(*Grant)(nil),                   // 72: bbq.v1.Grant
+	(*Token)(nil),                   // 73: bbq.v1.Token
+	(*SqsAccess)(nil),               // 74: bbq.v1.SqsAccess
+	(*CreateTokenRequest)(nil),      // 75: bbq.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 76: bbq.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 77: bbq.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 78: bbq.v1.ListTokensResponse
+	(*RotateTokenRequest)(nil),      // 79: bbq.v1.RotateTokenRequest
+	(*RotateTokenResponse)(nil),     // 80: bbq.v1.RotateTokenResponse
+	(*RevokeTokenRequest)(nil),      // 81: bbq.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 82: bbq.v1.RevokeTokenResponse
+	(*BackupRequest)(nil),           // 83: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 84: bbq.v1.BackupResponse
+	(*ListLeasesRequest)(nil),       // 85: bbq.v1.ListLeasesRequest
+	(*ListLeasesResponse)(nil),      // 86: bbq.v1.ListLeasesResponse
+	(*Lease)(nil),                   // 87: bbq.v1.Lease
+	(*ListOutcomesRequest)(nil),     // 88: bbq.v1.ListOutcomesRequest
+	(*ListOutcomesResponse)(nil),    // 89: bbq.v1.ListOutcomesResponse
+	(*ListConsumersRequest)(nil),    // 90: bbq.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),   // 91: bbq.v1.ListConsumersResponse
+	(*Consumer)(nil),                // 92: bbq.v1.Consumer
+	(*ListFailuresRequest)(nil),     // 93: bbq.v1.ListFailuresRequest
+	(*ListFailuresResponse)(nil),    // 94: bbq.v1.ListFailuresResponse
+	(*FailureGroup)(nil),            // 95: bbq.v1.FailureGroup
+	(*FailedMessage)(nil),           // 96: bbq.v1.FailedMessage
+	(*ExplainDeliveryRequest)(nil),  // 97: bbq.v1.ExplainDeliveryRequest
+	(*ExplainDeliveryResponse)(nil), // 98: bbq.v1.ExplainDeliveryResponse
+	(*GetStatsHistoryRequest)(nil),  // 99: bbq.v1.GetStatsHistoryRequest
+	(*GetStatsHistoryResponse)(nil), // 100: bbq.v1.GetStatsHistoryResponse
+	(*StatsInterval)(nil),           // 101: bbq.v1.StatsInterval
+	(*WatchStatsRequest)(nil),       // 102: bbq.v1.WatchStatsRequest
+	(*WatchStatsResponse)(nil),      // 103: bbq.v1.WatchStatsResponse
+	(*QueueReport)(nil),             // 104: bbq.v1.QueueReport
+	(*CreateWebLoginRequest)(nil),   // 105: bbq.v1.CreateWebLoginRequest
+	(*CreateWebLoginResponse)(nil),  // 106: bbq.v1.CreateWebLoginResponse
+	nil,                             // 107: bbq.v1.CreateQueueRequest.LabelsEntry
+	nil,                             // 108: bbq.v1.UpdateQueueRequest.LabelsEntry
+	nil,                             // 109: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	nil,                             // 110: bbq.v1.MessageSelector.AttributesEntry
+	nil,                             // 111: bbq.v1.CountMessagesResponse.DeadLettersBySourceEntry
+	nil,                             // 112: bbq.v1.Binding.AttributesEntry
+	nil,                             // 113: bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	(*QueueSettings)(nil),           // 114: bbq.v1.QueueSettings
+	(*Queue)(nil),                   // 115: bbq.v1.Queue
+	(*fieldmaskpb.FieldMask)(nil),   // 116: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil),   // 117: google.protobuf.Timestamp
+	(*Message)(nil),                 // 118: bbq.v1.Message
+	(*EarlierError)(nil),            // 119: bbq.v1.EarlierError
+	(*RateLimit)(nil),               // 120: bbq.v1.RateLimit
+	(*durationpb.Duration)(nil),     // 121: google.protobuf.Duration
+	(JobState)(0),                   // 122: bbq.v1.JobState
+	(*MessageStatus)(nil),           // 123: bbq.v1.MessageStatus
+	(*QueueStats)(nil),              // 124: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	7,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
-	69,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
-	110, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	104, // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
-	111, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
-	111, // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
-	111, // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
-	110, // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	112, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
-	105, // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
-	106, // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	111, // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
-	0,   // 12: bbq.v1.MessageSelector.state:type_name -> bbq.v1.MessageState
-	107, // 13: bbq.v1.MessageSelector.attributes:type_name -> bbq.v1.MessageSelector.AttributesEntry
-	20,  // 14: bbq.v1.PeekMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
-	23,  // 15: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
-	0,   // 16: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
-	113, // 17: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
-	114, // 18: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
-	25,  // 19: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
-	24,  // 20: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
-	113, // 21: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
-	115, // 22: bbq.v1.PeekedMessage.earlier_errors:type_name -> bbq.v1.EarlierError
-	113, // 23: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
-	20,  // 24: bbq.v1.DeleteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
-	20,  // 25: bbq.v1.PromoteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
-	40,  // 26: bbq.v1.PromoteMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
-	20,  // 27: bbq.v1.RedriveMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
-	40,  // 28: bbq.v1.RedriveMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
-	113, // 29: bbq.v1.Hold.paused_at:type_name -> google.protobuf.Timestamp
-	113, // 30: bbq.v1.Hold.paused_until:type_name -> google.protobuf.Timestamp
-	116, // 31: bbq.v1.Hold.rate_limit:type_name -> bbq.v1.RateLimit
-	117, // 32: bbq.v1.UpdateHoldRequest.pause_duration:type_name -> google.protobuf.Duration
-	116, // 33: bbq.v1.UpdateHoldRequest.rate_limit:type_name -> bbq.v1.RateLimit
-	32,  // 34: bbq.v1.UpdateHoldResponse.hold:type_name -> bbq.v1.Hold
-	32,  // 35: bbq.v1.ListHoldsResponse.holds:type_name -> bbq.v1.Hold
-	39,  // 36: bbq.v1.ListBacklogsResponse.kinds:type_name -> bbq.v1.Backlog
-	39,  // 37: bbq.v1.ListBacklogsResponse.keys:type_name -> bbq.v1.Backlog
-	113, // 38: bbq.v1.Backlog.oldest_published_at:type_name -> google.protobuf.Timestamp
-	1,   // 39: bbq.v1.SkippedMessages.reason:type_name -> bbq.v1.SkipReason
-	42,  // 40: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
-	113, // 41: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
-	108, // 42: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
-	41,  // 43: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
-	41,  // 44: bbq.v1.UpdateTopicResponse.topic:type_name -> bbq.v1.Topic
-	41,  // 45: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
-	42,  // 46: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
-	42,  // 47: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
-	114, // 48: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
-	2,   // 49: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
-	117, // 50: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
-	55,  // 51: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
-	113, // 52: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
-	113, // 53: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
-	113, // 54: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
-	113, // 55: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
-	55,  // 56: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	56,  // 57: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	56,  // 58: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	56,  // 59: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
-	55,  // 60: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	112, // 61: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
-	56,  // 62: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	3,   // 63: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
-	69,  // 64: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
-	113, // 65: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
-	113, // 66: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
-	113, // 67: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
-	71,  // 68: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
-	69,  // 69: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
-	117, // 70: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
-	71,  // 71: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
-	70,  // 72: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
-	70,  // 73: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
-	117, // 74: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
-	70,  // 75: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
-	84,  // 76: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
-	113, // 77: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
-	113, // 78: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	118, // 79: bbq.v1.ListOutcomesRequest.state:type_name -> bbq.v1.JobState
-	113, // 80: bbq.v1.ListOutcomesRequest.since:type_name -> google.protobuf.Timestamp
-	113, // 81: bbq.v1.ListOutcomesRequest.until:type_name -> google.protobuf.Timestamp
-	119, // 82: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
-	89,  // 83: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
-	113, // 84: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
-	20,  // 85: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
-	92,  // 86: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
-	93,  // 87: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
-	25,  // 88: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
-	113, // 89: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
-	115, // 90: bbq.v1.FailedMessage.earlier_errors:type_name -> bbq.v1.EarlierError
-	109, // 91: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	4,   // 92: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
-	98,  // 93: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
-	117, // 94: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
-	113, // 95: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
-	117, // 96: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	113, // 97: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
-	101, // 98: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	120, // 99: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
-	5,   // 100: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
-	8,   // 101: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
-	10,  // 102: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
-	12,  // 103: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
-	14,  // 104: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
-	16,  // 105: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
-	18,  // 106: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
-	21,  // 107: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
-	26,  // 108: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	28,  // 109: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
-	30,  // 110: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
-	33,  // 111: bbq.v1.AdminService.UpdateHold:input_type -> bbq.v1.UpdateHoldRequest
-	35,  // 112: bbq.v1.AdminService.ListHolds:input_type -> bbq.v1.ListHoldsRequest
-	37,  // 113: bbq.v1.AdminService.ListBacklogs:input_type -> bbq.v1.ListBacklogsRequest
-	43,  // 114: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
-	45,  // 115: bbq.v1.AdminService.UpdateTopic:input_type -> bbq.v1.UpdateTopicRequest
-	47,  // 116: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
-	49,  // 117: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
-	51,  // 118: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
-	53,  // 119: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
-	57,  // 120: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
-	59,  // 121: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
-	61,  // 122: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
-	63,  // 123: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
-	65,  // 124: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
-	67,  // 125: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
-	72,  // 126: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
-	74,  // 127: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
-	76,  // 128: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
-	78,  // 129: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	80,  // 130: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
-	82,  // 131: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
-	85,  // 132: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
-	87,  // 133: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
-	90,  // 134: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
-	94,  // 135: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
-	96,  // 136: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
-	99,  // 137: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
-	102, // 138: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
-	6,   // 139: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
-	9,   // 140: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
-	11,  // 141: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
-	13,  // 142: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
-	15,  // 143: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
-	17,  // 144: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
-	19,  // 145: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
-	22,  // 146: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	27,  // 147: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	29,  // 148: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	31,  // 149: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	34,  // 150: bbq.v1.AdminService.UpdateHold:output_type -> bbq.v1.UpdateHoldResponse
-	36,  // 151: bbq.v1.AdminService.ListHolds:output_type -> bbq.v1.ListHoldsResponse
-	38,  // 152: bbq.v1.AdminService.ListBacklogs:output_type -> bbq.v1.ListBacklogsResponse
-	44,  // 153: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	46,  // 154: bbq.v1.AdminService.UpdateTopic:output_type -> bbq.v1.UpdateTopicResponse
-	48,  // 155: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	50,  // 156: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	52,  // 157: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	54,  // 158: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	58,  // 159: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
-	60,  // 160: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
-	62,  // 161: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
-	64,  // 162: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
-	66,  // 163: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
-	68,  // 164: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
-	73,  // 165: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	75,  // 166: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	77,  // 167: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	79,  // 168: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	81,  // 169: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
-	83,  // 170: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	86,  // 171: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
-	88,  // 172: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
-	91,  // 173: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
-	95,  // 174: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	97,  // 175: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
-	100, // 176: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	103, // 177: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
-	139, // [139:178] is the sub-list for method output_type
-	100, // [100:139] is the sub-list for method input_type
-	100, // [100:100] is the sub-list for extension type_name
-	100, // [100:100] is the sub-list for extension extendee
-	0,   // [0:100] is the sub-list for field type_name
+	72,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
+	3,   // 2: bbq.v1.GetServerResponse.permissions:type_name -> bbq.v1.Permission
+	114, // 3: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	107, // 4: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
+	115, // 5: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
+	115, // 6: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
+	3,   // 7: bbq.v1.GetQueueResponse.permissions:type_name -> bbq.v1.Permission
+	115, // 8: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
+	114, // 9: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	116, // 10: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
+	108, // 11: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
+	109, // 12: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	115, // 13: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
+	16,  // 14: bbq.v1.UpdateQueueResponse.side_effects:type_name -> bbq.v1.SideEffects
+	0,   // 15: bbq.v1.MessageSelector.state:type_name -> bbq.v1.MessageState
+	110, // 16: bbq.v1.MessageSelector.attributes:type_name -> bbq.v1.MessageSelector.AttributesEntry
+	21,  // 17: bbq.v1.PeekMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	26,  // 18: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
+	21,  // 19: bbq.v1.CountMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	111, // 20: bbq.v1.CountMessagesResponse.dead_letters_by_source:type_name -> bbq.v1.CountMessagesResponse.DeadLettersBySourceEntry
+	0,   // 21: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
+	117, // 22: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
+	118, // 23: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
+	28,  // 24: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
+	27,  // 25: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
+	117, // 26: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
+	119, // 27: bbq.v1.PeekedMessage.earlier_errors:type_name -> bbq.v1.EarlierError
+	117, // 28: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
+	21,  // 29: bbq.v1.DeleteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	21,  // 30: bbq.v1.PromoteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	43,  // 31: bbq.v1.PromoteMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
+	21,  // 32: bbq.v1.RedriveMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	43,  // 33: bbq.v1.RedriveMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
+	117, // 34: bbq.v1.Hold.paused_at:type_name -> google.protobuf.Timestamp
+	117, // 35: bbq.v1.Hold.paused_until:type_name -> google.protobuf.Timestamp
+	120, // 36: bbq.v1.Hold.rate_limit:type_name -> bbq.v1.RateLimit
+	121, // 37: bbq.v1.UpdateHoldRequest.pause_duration:type_name -> google.protobuf.Duration
+	120, // 38: bbq.v1.UpdateHoldRequest.rate_limit:type_name -> bbq.v1.RateLimit
+	35,  // 39: bbq.v1.UpdateHoldResponse.hold:type_name -> bbq.v1.Hold
+	35,  // 40: bbq.v1.ListHoldsResponse.holds:type_name -> bbq.v1.Hold
+	42,  // 41: bbq.v1.ListBacklogsResponse.kinds:type_name -> bbq.v1.Backlog
+	42,  // 42: bbq.v1.ListBacklogsResponse.keys:type_name -> bbq.v1.Backlog
+	117, // 43: bbq.v1.Backlog.oldest_published_at:type_name -> google.protobuf.Timestamp
+	1,   // 44: bbq.v1.SkippedMessages.reason:type_name -> bbq.v1.SkipReason
+	45,  // 45: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
+	117, // 46: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
+	112, // 47: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
+	44,  // 48: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
+	44,  // 49: bbq.v1.UpdateTopicResponse.topic:type_name -> bbq.v1.Topic
+	44,  // 50: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
+	45,  // 51: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
+	45,  // 52: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
+	118, // 53: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
+	2,   // 54: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
+	121, // 55: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
+	58,  // 56: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
+	117, // 57: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
+	117, // 58: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
+	117, // 59: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
+	117, // 60: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
+	3,   // 61: bbq.v1.Schedule.permissions:type_name -> bbq.v1.Permission
+	58,  // 62: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	59,  // 63: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	59,  // 64: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	59,  // 65: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
+	58,  // 66: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	116, // 67: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
+	59,  // 68: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	3,   // 69: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
+	72,  // 70: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
+	117, // 71: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
+	117, // 72: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
+	117, // 73: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
+	74,  // 74: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
+	72,  // 75: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
+	121, // 76: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
+	74,  // 77: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
+	73,  // 78: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
+	73,  // 79: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
+	121, // 80: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
+	73,  // 81: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
+	87,  // 82: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
+	117, // 83: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
+	117, // 84: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
+	122, // 85: bbq.v1.ListOutcomesRequest.state:type_name -> bbq.v1.JobState
+	117, // 86: bbq.v1.ListOutcomesRequest.since:type_name -> google.protobuf.Timestamp
+	117, // 87: bbq.v1.ListOutcomesRequest.until:type_name -> google.protobuf.Timestamp
+	123, // 88: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
+	92,  // 89: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
+	117, // 90: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
+	21,  // 91: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
+	95,  // 92: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
+	96,  // 93: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
+	28,  // 94: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
+	117, // 95: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
+	119, // 96: bbq.v1.FailedMessage.earlier_errors:type_name -> bbq.v1.EarlierError
+	113, // 97: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	4,   // 98: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
+	101, // 99: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
+	121, // 100: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
+	117, // 101: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
+	121, // 102: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	117, // 103: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
+	104, // 104: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
+	124, // 105: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
+	5,   // 106: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
+	8,   // 107: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
+	10,  // 108: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
+	12,  // 109: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
+	14,  // 110: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
+	17,  // 111: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
+	19,  // 112: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
+	22,  // 113: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
+	24,  // 114: bbq.v1.AdminService.CountMessages:input_type -> bbq.v1.CountMessagesRequest
+	29,  // 115: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
+	31,  // 116: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
+	33,  // 117: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
+	36,  // 118: bbq.v1.AdminService.UpdateHold:input_type -> bbq.v1.UpdateHoldRequest
+	38,  // 119: bbq.v1.AdminService.ListHolds:input_type -> bbq.v1.ListHoldsRequest
+	40,  // 120: bbq.v1.AdminService.ListBacklogs:input_type -> bbq.v1.ListBacklogsRequest
+	46,  // 121: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
+	48,  // 122: bbq.v1.AdminService.UpdateTopic:input_type -> bbq.v1.UpdateTopicRequest
+	50,  // 123: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
+	52,  // 124: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
+	54,  // 125: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
+	56,  // 126: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
+	60,  // 127: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
+	62,  // 128: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
+	64,  // 129: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
+	66,  // 130: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
+	68,  // 131: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
+	70,  // 132: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
+	75,  // 133: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
+	77,  // 134: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
+	79,  // 135: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
+	81,  // 136: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
+	83,  // 137: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	85,  // 138: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
+	88,  // 139: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
+	90,  // 140: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
+	93,  // 141: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
+	97,  // 142: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
+	99,  // 143: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
+	102, // 144: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
+	105, // 145: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
+	6,   // 146: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
+	9,   // 147: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
+	11,  // 148: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
+	13,  // 149: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
+	15,  // 150: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
+	18,  // 151: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
+	20,  // 152: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
+	23,  // 153: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
+	25,  // 154: bbq.v1.AdminService.CountMessages:output_type -> bbq.v1.CountMessagesResponse
+	30,  // 155: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	32,  // 156: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	34,  // 157: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	37,  // 158: bbq.v1.AdminService.UpdateHold:output_type -> bbq.v1.UpdateHoldResponse
+	39,  // 159: bbq.v1.AdminService.ListHolds:output_type -> bbq.v1.ListHoldsResponse
+	41,  // 160: bbq.v1.AdminService.ListBacklogs:output_type -> bbq.v1.ListBacklogsResponse
+	47,  // 161: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	49,  // 162: bbq.v1.AdminService.UpdateTopic:output_type -> bbq.v1.UpdateTopicResponse
+	51,  // 163: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	53,  // 164: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	55,  // 165: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	57,  // 166: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	61,  // 167: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
+	63,  // 168: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
+	65,  // 169: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
+	67,  // 170: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
+	69,  // 171: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
+	71,  // 172: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
+	76,  // 173: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	78,  // 174: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	80,  // 175: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	82,  // 176: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	84,  // 177: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	86,  // 178: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	89,  // 179: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
+	91,  // 180: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
+	94,  // 181: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
+	98,  // 182: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	100, // 183: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
+	103, // 184: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	106, // 185: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
+	146, // [146:186] is the sub-list for method output_type
+	106, // [106:146] is the sub-list for method input_type
+	106, // [106:106] is the sub-list for extension type_name
+	106, // [106:106] is the sub-list for extension extendee
+	0,   // [0:106] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_admin_service_proto_init() }
@@ -7984,10 +8312,11 @@ func file_bbq_v1_admin_service_proto_init() {
 	}
 	file_bbq_v1_message_proto_init()
 	file_bbq_v1_queue_proto_init()
-	file_bbq_v1_admin_service_proto_msgTypes[25].OneofWrappers = []any{}
+	file_bbq_v1_admin_service_proto_msgTypes[16].OneofWrappers = []any{}
 	file_bbq_v1_admin_service_proto_msgTypes[28].OneofWrappers = []any{}
-	file_bbq_v1_admin_service_proto_msgTypes[40].OneofWrappers = []any{}
-	file_bbq_v1_admin_service_proto_msgTypes[89].OneofWrappers = []any{
+	file_bbq_v1_admin_service_proto_msgTypes[31].OneofWrappers = []any{}
+	file_bbq_v1_admin_service_proto_msgTypes[43].OneofWrappers = []any{}
+	file_bbq_v1_admin_service_proto_msgTypes[92].OneofWrappers = []any{
 		(*ExplainDeliveryRequest_Queue)(nil),
 		(*ExplainDeliveryRequest_Topic)(nil),
 	}
@@ -7997,7 +8326,7 @@ func file_bbq_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_admin_service_proto_rawDesc), len(file_bbq_v1_admin_service_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   105,
+			NumMessages:   109,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

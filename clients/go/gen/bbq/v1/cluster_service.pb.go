@@ -476,6 +476,10 @@ type GetClusterResponse struct {
 	// Which nodes have reached different states from the same log, and the remedy, as text for people. Empty if the
 	// leader has found no difference.
 	Inconsistency string `protobuf:"bytes,9,opt,name=inconsistency,proto3" json:"inconsistency,omitempty"`
+	// How many more nodes may fail before the cluster stops serving.
+	ToleratedFailures uint32 `protobuf:"varint,10,opt,name=tolerated_failures,json=toleratedFailures,proto3" json:"tolerated_failures,omitempty"`
+	// The same as text for people, with the remedy. Empty for a standalone server.
+	Tolerance     string `protobuf:"bytes,11,opt,name=tolerance,proto3" json:"tolerance,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -569,6 +573,20 @@ func (x *GetClusterResponse) GetRollbackWindow() *durationpb.Duration {
 func (x *GetClusterResponse) GetInconsistency() string {
 	if x != nil {
 		return x.Inconsistency
+	}
+	return ""
+}
+
+func (x *GetClusterResponse) GetToleratedFailures() uint32 {
+	if x != nil {
+		return x.ToleratedFailures
+	}
+	return 0
+}
+
+func (x *GetClusterResponse) GetTolerance() string {
+	if x != nil {
+		return x.Tolerance
 	}
 	return ""
 }
@@ -797,7 +815,7 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x16FinalizeUpgradeRequest\"B\n" +
 	"\x17FinalizeUpgradeResponse\x12'\n" +
 	"\x0fcluster_version\x18\x01 \x01(\rR\x0eclusterVersion\"\x13\n" +
-	"\x11GetClusterRequest\"\xa8\x03\n" +
+	"\x11GetClusterRequest\"\xf5\x03\n" +
 	"\x12GetClusterResponse\x12)\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x13.bbq.v1.ClusterNodeR\x05nodes\x12!\n" +
 	"\fcommit_index\x18\x02 \x01(\x04R\vcommitIndex\x12!\n" +
@@ -807,7 +825,10 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x13max_cluster_version\x18\x06 \x01(\rR\x11maxClusterVersion\x12'\n" +
 	"\x0fpending_upgrade\x18\a \x01(\tR\x0ependingUpgrade\x12B\n" +
 	"\x0frollback_window\x18\b \x01(\v2\x19.google.protobuf.DurationR\x0erollbackWindow\x12$\n" +
-	"\rinconsistency\x18\t \x01(\tR\rinconsistency\"\x80\x05\n" +
+	"\rinconsistency\x18\t \x01(\tR\rinconsistency\x12-\n" +
+	"\x12tolerated_failures\x18\n" +
+	" \x01(\rR\x11toleratedFailures\x12\x1c\n" +
+	"\ttolerance\x18\v \x01(\tR\ttolerance\"\x80\x05\n" +
 	"\vClusterNode\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12$\n" +

@@ -554,7 +554,9 @@ type MessageStatus struct {
 	// The errors before `last_error`. Empty once the message has finished, unless the message is a dead letter.
 	EarlierErrors []*EarlierError `protobuf:"bytes,17,rep,name=earlier_errors,json=earlierErrors,proto3" json:"earlier_errors,omitempty"`
 	// Set while a pause of the message's kind or fairness key keeps the message from being delivered.
-	Pause         *Pause `protobuf:"bytes,18,opt,name=pause,proto3" json:"pause,omitempty"`
+	Pause *Pause `protobuf:"bytes,18,opt,name=pause,proto3" json:"pause,omitempty"`
+	// True if `last_error` is the reason why the message waits for another consumer; see `Failure.unhandled`.
+	Unhandled     bool `protobuf:"varint,19,opt,name=unhandled,proto3" json:"unhandled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -713,6 +715,13 @@ func (x *MessageStatus) GetPause() *Pause {
 		return x.Pause
 	}
 	return nil
+}
+
+func (x *MessageStatus) GetUnhandled() bool {
+	if x != nil {
+		return x.Unhandled
+	}
+	return false
 }
 
 // A failed attempt before a message's last failure. A message keeps its first error and the latest three, oldest
@@ -1076,7 +1085,7 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\x04kind\x18\f \x01(\tR\x04kind\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd7\x05\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf5\x05\n" +
 	"\rMessageStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12&\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x10.bbq.v1.JobStateR\x05state\x12\x1a\n" +
@@ -1100,7 +1109,8 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\aversion\x18\x0f \x01(\x06R\aversion\x12\x12\n" +
 	"\x04kind\x18\x10 \x01(\tR\x04kind\x12;\n" +
 	"\x0eearlier_errors\x18\x11 \x03(\v2\x14.bbq.v1.EarlierErrorR\rearlierErrors\x12#\n" +
-	"\x05pause\x18\x12 \x01(\v2\r.bbq.v1.PauseR\x05pause\"]\n" +
+	"\x05pause\x18\x12 \x01(\v2\r.bbq.v1.PauseR\x05pause\x12\x1c\n" +
+	"\tunhandled\x18\x13 \x01(\bR\tunhandled\"]\n" +
 	"\fEarlierError\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x127\n" +
 	"\tfailed_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\bfailedAt\"\xb6\x01\n" +

@@ -154,7 +154,7 @@ const (
 	// A message with the ID is running. The consumer is asked to stop, and the message gets no further attempt. The
 	// running attempt can still succeed.
 	CancelResult_CANCEL_RESULT_REQUESTED CancelResult = 2
-	// The message had already finished in another way. Nothing has changed.
+	// The message had already finished in another way, or no longer has the request's `sequence`. Nothing has changed.
 	CancelResult_CANCEL_RESULT_TOO_LATE CancelResult = 3
 )
 
@@ -1937,8 +1937,14 @@ type GetMessageResponse struct {
 	DeadLetterQueue string `protobuf:"bytes,4,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
 	// The dead letter's sequence number in `dead_letter_queue`, for RedriveMessages. 0 if `dead_letter_queue` is empty.
 	DeadLetterSequence uint64 `protobuf:"varint,5,opt,name=dead_letter_sequence,json=deadLetterSequence,proto3" json:"dead_letter_sequence,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The `consumer_name` of the consumer that holds a RUNNING message. Empty unless the caller has READ on the queue.
+	ConsumerName string `protobuf:"bytes,6,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
+	// Whether the caller has the permission to cancel the message.
+	MayCancel bool `protobuf:"varint,7,opt,name=may_cancel,json=mayCancel,proto3" json:"may_cancel,omitempty"`
+	// Whether there is a dead letter, and the caller has the permissions to move the dead letter back.
+	MayRedrive    bool `protobuf:"varint,8,opt,name=may_redrive,json=mayRedrive,proto3" json:"may_redrive,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetMessageResponse) Reset() {
@@ -2006,12 +2012,36 @@ func (x *GetMessageResponse) GetDeadLetterSequence() uint64 {
 	return 0
 }
 
+func (x *GetMessageResponse) GetConsumerName() string {
+	if x != nil {
+		return x.ConsumerName
+	}
+	return ""
+}
+
+func (x *GetMessageResponse) GetMayCancel() bool {
+	if x != nil {
+		return x.MayCancel
+	}
+	return false
+}
+
+func (x *GetMessageResponse) GetMayRedrive() bool {
+	if x != nil {
+		return x.MayRedrive
+	}
+	return false
+}
+
 type CancelMessageRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue that the message was published to.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The `Message.id`. Required.
-	Id            string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	// If not 0, the call has an effect only while the ID refers to the message with this `MessageStatus.sequence`.
+	// Otherwise the result is TOO_LATE, and `status` describes the newer message.
+	Sequence      uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2058,6 +2088,13 @@ func (x *CancelMessageRequest) GetId() string {
 		return x.Id
 	}
 	return ""
+}
+
+func (x *CancelMessageRequest) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
 }
 
 type CancelMessageResponse struct {
@@ -2260,17 +2297,23 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12-\n" +
 	"\x04wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04wait\x12\x18\n" +
 	"\aversion\x18\x04 \x01(\x06R\aversion\x12'\n" +
-	"\x0finclude_message\x18\x05 \x01(\bR\x0eincludeMessage\"\x88\x02\n" +
+	"\x0finclude_message\x18\x05 \x01(\bR\x0eincludeMessage\"\xed\x02\n" +
 	"\x12GetMessageResponse\x12-\n" +
 	"\x06status\x18\x01 \x01(\v2\x15.bbq.v1.MessageStatusR\x06status\x12:\n" +
 	"\vretry_after\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"retryAfter\x12)\n" +
 	"\amessage\x18\x03 \x01(\v2\x0f.bbq.v1.MessageR\amessage\x12*\n" +
 	"\x11dead_letter_queue\x18\x04 \x01(\tR\x0fdeadLetterQueue\x120\n" +
-	"\x14dead_letter_sequence\x18\x05 \x01(\x04R\x12deadLetterSequence\"<\n" +
+	"\x14dead_letter_sequence\x18\x05 \x01(\x04R\x12deadLetterSequence\x12#\n" +
+	"\rconsumer_name\x18\x06 \x01(\tR\fconsumerName\x12\x1d\n" +
+	"\n" +
+	"may_cancel\x18\a \x01(\bR\tmayCancel\x12\x1f\n" +
+	"\vmay_redrive\x18\b \x01(\bR\n" +
+	"mayRedrive\"X\n" +
 	"\x14CancelMessageRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n" +
-	"\x02id\x18\x02 \x01(\tR\x02id\"t\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12\x1a\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\"t\n" +
 	"\x15CancelMessageResponse\x12,\n" +
 	"\x06result\x18\x01 \x01(\x0e2\x14.bbq.v1.CancelResultR\x06result\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.bbq.v1.MessageStatusR\x06status*z\n" +

@@ -106,8 +106,8 @@ def result_of(task: Task, status: MessageStatus) -> Result:
         # Django counts the attempts by this list. An outcome does not name its workers.
         worker_ids=[""] * status.attempts,
     )
-    # Before the first attempt, `last_error` says why the task waits for another worker, which is no failure.
-    if status.last_error and (status.attempts or status.finished):
+    # Waiting for another worker is no failure.
+    if status.last_error and not status.unhandled:
         result.errors.append(error_of(status.last_error))
     if status.state == "succeeded":
         try:

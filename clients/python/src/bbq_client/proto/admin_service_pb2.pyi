@@ -140,16 +140,18 @@ class GetServerRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetServerResponse(_message.Message):
-    __slots__ = ("version", "limits", "token_name", "grants")
+    __slots__ = ("version", "limits", "token_name", "grants", "permissions")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     TOKEN_NAME_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
+    PERMISSIONS_FIELD_NUMBER: _ClassVar[int]
     version: str
     limits: ServerLimits
     token_name: str
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
-    def __init__(self, version: _Optional[str] = ..., limits: _Optional[_Union[ServerLimits, _Mapping]] = ..., token_name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ...) -> None: ...
+    permissions: _containers.RepeatedScalarFieldContainer[Permission]
+    def __init__(self, version: _Optional[str] = ..., limits: _Optional[_Union[ServerLimits, _Mapping]] = ..., token_name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., permissions: _Optional[_Iterable[_Union[Permission, str]]] = ...) -> None: ...
 
 class ServerLimits(_message.Message):
     __slots__ = ("message_bytes", "request_bytes", "batch_items", "in_flight_messages", "in_flight_bytes")
@@ -197,10 +199,12 @@ class GetQueueRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ...) -> None: ...
 
 class GetQueueResponse(_message.Message):
-    __slots__ = ("queue",)
+    __slots__ = ("queue", "permissions")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
+    PERMISSIONS_FIELD_NUMBER: _ClassVar[int]
     queue: _queue_pb2.Queue
-    def __init__(self, queue: _Optional[_Union[_queue_pb2.Queue, _Mapping]] = ...) -> None: ...
+    permissions: _containers.RepeatedScalarFieldContainer[Permission]
+    def __init__(self, queue: _Optional[_Union[_queue_pb2.Queue, _Mapping]] = ..., permissions: _Optional[_Iterable[_Union[Permission, str]]] = ...) -> None: ...
 
 class ListQueuesRequest(_message.Message):
     __slots__ = ("page_size", "page_token", "prefix")
@@ -255,10 +259,26 @@ class UpdateQueueRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[_queue_pb2.QueueSettings, _Mapping]] = ..., update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ..., validate_only: _Optional[bool] = ..., labels: _Optional[_Mapping[str, str]] = ..., remove_labels: _Optional[_Iterable[str]] = ..., expected_labels: _Optional[_Mapping[str, str]] = ..., allow_missing: _Optional[bool] = ...) -> None: ...
 
 class UpdateQueueResponse(_message.Message):
-    __slots__ = ("queue",)
+    __slots__ = ("queue", "side_effects")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
+    SIDE_EFFECTS_FIELD_NUMBER: _ClassVar[int]
     queue: _queue_pb2.Queue
-    def __init__(self, queue: _Optional[_Union[_queue_pb2.Queue, _Mapping]] = ...) -> None: ...
+    side_effects: SideEffects
+    def __init__(self, queue: _Optional[_Union[_queue_pb2.Queue, _Mapping]] = ..., side_effects: _Optional[_Union[SideEffects, _Mapping]] = ...) -> None: ...
+
+class SideEffects(_message.Message):
+    __slots__ = ("messages", "excess_messages", "outcomes", "more_messages", "more_outcomes")
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    EXCESS_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    MORE_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    MORE_OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    messages: int
+    excess_messages: int
+    outcomes: int
+    more_messages: bool
+    more_outcomes: bool
+    def __init__(self, messages: _Optional[int] = ..., excess_messages: _Optional[int] = ..., outcomes: _Optional[int] = ..., more_messages: _Optional[bool] = ..., more_outcomes: _Optional[bool] = ...) -> None: ...
 
 class DeleteQueueRequest(_message.Message):
     __slots__ = ("name",)
@@ -283,7 +303,7 @@ class PurgeQueueResponse(_message.Message):
     def __init__(self, purged: _Optional[int] = ...) -> None: ...
 
 class MessageSelector(_message.Message):
-    __slots__ = ("sequences", "state", "attributes", "kind", "group_id", "search", "source_queue", "failed", "fairness_key", "ordering_key", "id", "source_sequences")
+    __slots__ = ("sequences", "state", "attributes", "kind", "group_id", "search", "source_queue", "failed", "fairness_key", "ordering_key", "id", "source_sequences", "dead_letter")
     class AttributesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -303,6 +323,7 @@ class MessageSelector(_message.Message):
     ORDERING_KEY_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_SEQUENCES_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTER_FIELD_NUMBER: _ClassVar[int]
     sequences: _containers.RepeatedScalarFieldContainer[int]
     state: MessageState
     attributes: _containers.ScalarMap[str, str]
@@ -315,7 +336,8 @@ class MessageSelector(_message.Message):
     ordering_key: str
     id: str
     source_sequences: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, sequences: _Optional[_Iterable[int]] = ..., state: _Optional[_Union[MessageState, str]] = ..., attributes: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., group_id: _Optional[str] = ..., search: _Optional[str] = ..., source_queue: _Optional[str] = ..., failed: _Optional[bool] = ..., fairness_key: _Optional[str] = ..., ordering_key: _Optional[str] = ..., id: _Optional[str] = ..., source_sequences: _Optional[_Iterable[int]] = ...) -> None: ...
+    dead_letter: bool
+    def __init__(self, sequences: _Optional[_Iterable[int]] = ..., state: _Optional[_Union[MessageState, str]] = ..., attributes: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., group_id: _Optional[str] = ..., search: _Optional[str] = ..., source_queue: _Optional[str] = ..., failed: _Optional[bool] = ..., fairness_key: _Optional[str] = ..., ordering_key: _Optional[str] = ..., id: _Optional[str] = ..., source_sequences: _Optional[_Iterable[int]] = ..., dead_letter: _Optional[bool] = ...) -> None: ...
 
 class PeekMessagesRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_size", "page_token")
@@ -338,6 +360,35 @@ class PeekMessagesResponse(_message.Message):
     next_page_token: str
     queue: str
     def __init__(self, messages: _Optional[_Iterable[_Union[PeekedMessage, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., queue: _Optional[str] = ...) -> None: ...
+
+class CountMessagesRequest(_message.Message):
+    __slots__ = ("queue", "selector", "page_token")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    SELECTOR_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    selector: MessageSelector
+    page_token: str
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class CountMessagesResponse(_message.Message):
+    __slots__ = ("count", "next_page_token", "start_page_token", "dead_letters_by_source")
+    class DeadLettersBySourceEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    START_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTERS_BY_SOURCE_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    next_page_token: str
+    start_page_token: str
+    dead_letters_by_source: _containers.ScalarMap[str, int]
+    def __init__(self, count: _Optional[int] = ..., next_page_token: _Optional[str] = ..., start_page_token: _Optional[str] = ..., dead_letters_by_source: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class PeekedMessage(_message.Message):
     __slots__ = ("sequence", "state", "attempts", "published_at", "message", "last_failure", "dead_letter", "ready_at", "earlier_errors")
@@ -691,7 +742,7 @@ class ScheduleSpec(_message.Message):
     def __init__(self, cron: _Optional[str] = ..., time_zone: _Optional[str] = ..., queue: _Optional[str] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., missed: _Optional[_Union[MissedPolicy, str]] = ..., missed_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., paused: _Optional[bool] = ...) -> None: ...
 
 class Schedule(_message.Message):
-    __slots__ = ("name", "spec", "created_at", "next_runs", "next_runs_local", "last_fired_at", "fired", "skipped", "last_skipped_at", "problem")
+    __slots__ = ("name", "spec", "created_at", "next_runs", "next_runs_local", "last_fired_at", "fired", "skipped", "last_skipped_at", "problem", "permissions")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SPEC_FIELD_NUMBER: _ClassVar[int]
     CREATED_AT_FIELD_NUMBER: _ClassVar[int]
@@ -702,6 +753,7 @@ class Schedule(_message.Message):
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
     LAST_SKIPPED_AT_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    PERMISSIONS_FIELD_NUMBER: _ClassVar[int]
     name: str
     spec: ScheduleSpec
     created_at: _timestamp_pb2.Timestamp
@@ -712,7 +764,8 @@ class Schedule(_message.Message):
     skipped: int
     last_skipped_at: _timestamp_pb2.Timestamp
     problem: str
-    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., next_runs: _Optional[_Iterable[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]]] = ..., next_runs_local: _Optional[_Iterable[str]] = ..., last_fired_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., fired: _Optional[int] = ..., skipped: _Optional[int] = ..., last_skipped_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., problem: _Optional[str] = ...) -> None: ...
+    permissions: _containers.RepeatedScalarFieldContainer[Permission]
+    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., next_runs: _Optional[_Iterable[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]]] = ..., next_runs_local: _Optional[_Iterable[str]] = ..., last_fired_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., fired: _Optional[int] = ..., skipped: _Optional[int] = ..., last_skipped_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., problem: _Optional[str] = ..., permissions: _Optional[_Iterable[_Union[Permission, str]]] = ...) -> None: ...
 
 class CreateScheduleRequest(_message.Message):
     __slots__ = ("name", "spec", "validate_only")
@@ -1061,18 +1114,20 @@ class ListFailuresResponse(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[FailureGroup, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., dead_letter_queue: _Optional[str] = ...) -> None: ...
 
 class FailureGroup(_message.Message):
-    __slots__ = ("id", "summary", "retrying", "dead", "examples")
+    __slots__ = ("id", "summary", "retrying", "dead", "examples", "unhandled")
     ID_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     RETRYING_FIELD_NUMBER: _ClassVar[int]
     DEAD_FIELD_NUMBER: _ClassVar[int]
     EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    UNHANDLED_FIELD_NUMBER: _ClassVar[int]
     id: str
     summary: str
     retrying: int
     dead: int
     examples: _containers.RepeatedCompositeFieldContainer[FailedMessage]
-    def __init__(self, id: _Optional[str] = ..., summary: _Optional[str] = ..., retrying: _Optional[int] = ..., dead: _Optional[int] = ..., examples: _Optional[_Iterable[_Union[FailedMessage, _Mapping]]] = ...) -> None: ...
+    unhandled: int
+    def __init__(self, id: _Optional[str] = ..., summary: _Optional[str] = ..., retrying: _Optional[int] = ..., dead: _Optional[int] = ..., examples: _Optional[_Iterable[_Union[FailedMessage, _Mapping]]] = ..., unhandled: _Optional[int] = ...) -> None: ...
 
 class FailedMessage(_message.Message):
     __slots__ = ("queue", "sequence", "dead", "attempts", "failure", "retry_at", "body_prefix", "id", "kind", "earlier_errors")
@@ -1180,20 +1235,22 @@ class WatchStatsResponse(_message.Message):
     def __init__(self, sampled_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueReport, _Mapping]]] = ..., truncated: _Optional[bool] = ...) -> None: ...
 
 class QueueReport(_message.Message):
-    __slots__ = ("queue", "stats", "published_per_second", "delivered_per_second", "acked_per_second", "redelivered_per_second")
+    __slots__ = ("queue", "stats", "published_per_second", "delivered_per_second", "acked_per_second", "redelivered_per_second", "paused")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     STATS_FIELD_NUMBER: _ClassVar[int]
     PUBLISHED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     DELIVERED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     ACKED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     REDELIVERED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
     queue: str
     stats: _queue_pb2.QueueStats
     published_per_second: float
     delivered_per_second: float
     acked_per_second: float
     redelivered_per_second: float
-    def __init__(self, queue: _Optional[str] = ..., stats: _Optional[_Union[_queue_pb2.QueueStats, _Mapping]] = ..., published_per_second: _Optional[float] = ..., delivered_per_second: _Optional[float] = ..., acked_per_second: _Optional[float] = ..., redelivered_per_second: _Optional[float] = ...) -> None: ...
+    paused: bool
+    def __init__(self, queue: _Optional[str] = ..., stats: _Optional[_Union[_queue_pb2.QueueStats, _Mapping]] = ..., published_per_second: _Optional[float] = ..., delivered_per_second: _Optional[float] = ..., acked_per_second: _Optional[float] = ..., redelivered_per_second: _Optional[float] = ..., paused: _Optional[bool] = ...) -> None: ...
 
 class CreateWebLoginRequest(_message.Message):
     __slots__ = ()

@@ -68,7 +68,7 @@ class GetClusterRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetClusterResponse(_message.Message):
-    __slots__ = ("nodes", "commit_index", "disk_stalled", "ca_rotation_in_progress", "cluster_version", "max_cluster_version", "pending_upgrade", "rollback_window", "inconsistency")
+    __slots__ = ("nodes", "commit_index", "disk_stalled", "ca_rotation_in_progress", "cluster_version", "max_cluster_version", "pending_upgrade", "rollback_window", "inconsistency", "tolerated_failures", "tolerance")
     NODES_FIELD_NUMBER: _ClassVar[int]
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     DISK_STALLED_FIELD_NUMBER: _ClassVar[int]
@@ -78,6 +78,8 @@ class GetClusterResponse(_message.Message):
     PENDING_UPGRADE_FIELD_NUMBER: _ClassVar[int]
     ROLLBACK_WINDOW_FIELD_NUMBER: _ClassVar[int]
     INCONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    TOLERATED_FAILURES_FIELD_NUMBER: _ClassVar[int]
+    TOLERANCE_FIELD_NUMBER: _ClassVar[int]
     nodes: _containers.RepeatedCompositeFieldContainer[ClusterNode]
     commit_index: int
     disk_stalled: bool
@@ -87,7 +89,9 @@ class GetClusterResponse(_message.Message):
     pending_upgrade: str
     rollback_window: _duration_pb2.Duration
     inconsistency: str
-    def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: _Optional[bool] = ..., ca_rotation_in_progress: _Optional[bool] = ..., cluster_version: _Optional[int] = ..., max_cluster_version: _Optional[int] = ..., pending_upgrade: _Optional[str] = ..., rollback_window: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., inconsistency: _Optional[str] = ...) -> None: ...
+    tolerated_failures: int
+    tolerance: str
+    def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: _Optional[bool] = ..., ca_rotation_in_progress: _Optional[bool] = ..., cluster_version: _Optional[int] = ..., max_cluster_version: _Optional[int] = ..., pending_upgrade: _Optional[str] = ..., rollback_window: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., inconsistency: _Optional[str] = ..., tolerated_failures: _Optional[int] = ..., tolerance: _Optional[str] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
     __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset", "max_cluster_version", "verified_index", "inconsistent", "unverified", "old_copy_address")

@@ -352,26 +352,34 @@ class GetMessageRequest(_message.Message):
     def __init__(self, queue: _Optional[str] = ..., id: _Optional[str] = ..., wait: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., version: _Optional[int] = ..., include_message: _Optional[bool] = ...) -> None: ...
 
 class GetMessageResponse(_message.Message):
-    __slots__ = ("status", "retry_after", "message", "dead_letter_queue", "dead_letter_sequence")
+    __slots__ = ("status", "retry_after", "message", "dead_letter_queue", "dead_letter_sequence", "consumer_name", "may_cancel", "may_redrive")
     STATUS_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTER_QUEUE_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTER_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_NAME_FIELD_NUMBER: _ClassVar[int]
+    MAY_CANCEL_FIELD_NUMBER: _ClassVar[int]
+    MAY_REDRIVE_FIELD_NUMBER: _ClassVar[int]
     status: _message_pb2.MessageStatus
     retry_after: _duration_pb2.Duration
     message: _message_pb2.Message
     dead_letter_queue: str
     dead_letter_sequence: int
-    def __init__(self, status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., dead_letter_sequence: _Optional[int] = ...) -> None: ...
+    consumer_name: str
+    may_cancel: bool
+    may_redrive: bool
+    def __init__(self, status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., dead_letter_sequence: _Optional[int] = ..., consumer_name: _Optional[str] = ..., may_cancel: _Optional[bool] = ..., may_redrive: _Optional[bool] = ...) -> None: ...
 
 class CancelMessageRequest(_message.Message):
-    __slots__ = ("queue", "id")
+    __slots__ = ("queue", "id", "sequence")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     queue: str
     id: str
-    def __init__(self, queue: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
+    sequence: int
+    def __init__(self, queue: _Optional[str] = ..., id: _Optional[str] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class CancelMessageResponse(_message.Message):
     __slots__ = ("result", "status")

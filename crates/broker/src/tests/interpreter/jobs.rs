@@ -10,7 +10,13 @@ use crate::{JobRef, JobState, JobStatus, LogKey, PageRequest};
 
 fn job_ref(queue: &str, id: &str) -> JobRef {
     let hash = xxh3_128(id.as_bytes()).into();
-    JobRef { queue: queue.parse().unwrap(), id: id.to_owned(), hash, only_if_published_by: None }
+    JobRef {
+        queue: queue.parse().unwrap(),
+        id: id.to_owned(),
+        hash,
+        only_if_published_by: None,
+        only_if_sequence: None,
+    }
 }
 
 fn state_name(state: JobState) -> String {

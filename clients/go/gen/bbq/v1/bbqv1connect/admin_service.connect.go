@@ -40,6 +40,8 @@ const (
 	AdminServicePurgeQueueProcedure = "/bbq.v1.AdminService/PurgeQueue"
 	// AdminServicePeekMessagesProcedure is the procedure name of the AdminService's PeekMessages RPC.
 	AdminServicePeekMessagesProcedure = "/bbq.v1.AdminService/PeekMessages"
+	// AdminServiceCountMessagesProcedure is the procedure name of the AdminService's CountMessages RPC.
+	AdminServiceCountMessagesProcedure = "/bbq.v1.AdminService/CountMessages"
 	// AdminServiceDeleteMessagesProcedure is the procedure name of the AdminService's DeleteMessages
 	// RPC.
 	AdminServiceDeleteMessagesProcedure = "/bbq.v1.AdminService/DeleteMessages"
@@ -173,6 +175,14 @@ var (
 			StreamType:       connect.StreamTypeUnary,
 			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("PeekMessages"),
 			Procedure:        AdminServicePeekMessagesProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceCountMessagesSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("CountMessages"),
+			Procedure:        AdminServiceCountMessagesProcedure,
 			IdempotencyLevel: connect.IdempotencyNoSideEffects,
 		}
 	})
@@ -438,6 +448,10 @@ type AdminServiceClient interface {
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
 	// Returns the selected messages without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
+	// Counts the selected messages. Each call scans a bounded part, so add up the pages.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	CountMessages(context.Context, *v1.CountMessagesRequest) (*v1.CountMessagesResponse, error)
 	// Deletes the selected messages, in any state. A subscriber that holds a deleted message is notified through
 	// `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
@@ -614,6 +628,10 @@ type AdminServiceHandler interface {
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
 	// Returns the selected messages without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
+	// Counts the selected messages. Each call scans a bounded part, so add up the pages.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	CountMessages(context.Context, *v1.CountMessagesRequest) (*v1.CountMessagesResponse, error)
 	// Deletes the selected messages, in any state. A subscriber that holds a deleted message is notified through
 	// `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
@@ -734,6 +752,7 @@ func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler
 		connect.Method{Spec: adminServiceDeleteQueueSpec(), Handler: adapter.deleteQueue},
 		connect.Method{Spec: adminServicePurgeQueueSpec(), Handler: adapter.purgeQueue},
 		connect.Method{Spec: adminServicePeekMessagesSpec(), Handler: adapter.peekMessages},
+		connect.Method{Spec: adminServiceCountMessagesSpec(), Handler: adapter.countMessages},
 		connect.Method{Spec: adminServiceDeleteMessagesSpec(), Handler: adapter.deleteMessages},
 		connect.Method{Spec: adminServicePromoteMessagesSpec(), Handler: adapter.promoteMessages},
 		connect.Method{Spec: adminServiceRedriveMessagesSpec(), Handler: adapter.redriveMessages},
@@ -831,6 +850,10 @@ func (UnimplementedAdminServiceHandler) PurgeQueue(context.Context, *v1.PurgeQue
 
 func (UnimplementedAdminServiceHandler) PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.PeekMessages is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) CountMessages(context.Context, *v1.CountMessagesRequest) (*v1.CountMessagesResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.CountMessages is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error) {
@@ -1020,6 +1043,14 @@ func (c *adminServiceClient) PurgeQueue(ctx context.Context, req *v1.PurgeQueueR
 func (c *adminServiceClient) PeekMessages(ctx context.Context, req *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error) {
 	var res v1.PeekMessagesResponse
 	if err := c.client.CallUnary(ctx, adminServicePeekMessagesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) CountMessages(ctx context.Context, req *v1.CountMessagesRequest) (*v1.CountMessagesResponse, error) {
+	var res v1.CountMessagesResponse
+	if err := c.client.CallUnary(ctx, adminServiceCountMessagesSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -1365,6 +1396,18 @@ func (h adminServiceHandler) peekMessages(ctx context.Context, _ connect.Spec, s
 		return err
 	}
 	res, err := h.svc.PeekMessages(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) countMessages(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.CountMessagesRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.CountMessages(ctx, &req)
 	if err != nil {
 		return err
 	}
