@@ -1,11 +1,14 @@
 // Access to the server: the session, the connection status, calls and polling.
 //
 // Calls use the Connect protocol with JSON. They throw `ApiError` if the server rejects them, and
-// `ConnectionError` if it does not respond. An unauthenticated response logs the user out.
+// `ConnectionError` if it does not respond. An unauthenticated response logs the user out. Only the server knows
+// the rules of permissions; the page remembers the server's answers.
 
 import { requestRender } from "./ui.js";
 
 const TOKEN_KEY = "bbq-token";
+
+let login = new AbortController();
 
 /** The token and what it allows. The token is kept for this tab only. */
 export const session = {
@@ -16,6 +19,12 @@ export const session = {
   loginError: "",
   /** Whether a login code is being exchanged for a session. */
   isRedeeming: false,
+  /** The token's permissions on each queue that `getQueue` has read. */
+  permissions: new Map(),
+  /** Aborts when this login ends. */
+  get signal() {
+    return login.signal;
+  },
 };
 
 /** The prefix of a session's secret, which takes the place of the token after a login with a code. */
@@ -40,43 +49,45 @@ const postBearer = (path, secret) =>
   fetch(path, { method: "POST", headers: { authorization: `Bearer ${secret}` }, credentials: "omit" });
 
 export function logIn(token) {
-  session.token = token;
-  session.server = null;
-  session.loginError = "";
+  startSession(token, "");
   sessionStorage.setItem(TOKEN_KEY, token);
-  requestRender();
 }
 
 export function logOut(reason = "") {
   // If this fails, the session expires by itself.
   if (session.token.startsWith(SESSION_PREFIX)) postBearer("logout", session.token).catch(() => {});
-  session.token = "";
-  session.server = null;
-  session.loginError = reason;
+  startSession("", reason);
   sessionStorage.removeItem(TOKEN_KEY);
+}
+
+function startSession(token, loginError) {
+  login.abort();
+  login = new AbortController();
+  Object.assign(session, { token, loginError, server: null, permissions: new Map() });
   requestRender();
 }
 
-const covers = (pattern = "", queue) =>
-  pattern === "" || pattern === queue || (pattern.endsWith("*") && queue.startsWith(pattern.slice(0, -1)));
-
-/** Whether the token has a permission on a queue: `READ`, `PUBLISH` or `MANAGE`. */
-export function hasPermission(permission, queue) {
-  const wanted = [permission, "MANAGE"].map((name) => `PERMISSION_${name}`);
-  return (session.server?.grants ?? []).some(
-    (grant) =>
-      grant.permission === "PERMISSION_ADMIN" ||
-      (wanted.includes(grant.permission) && covers(grant.queuePattern, queue)),
-  );
+/** Reads a queue, and remembers the token's permissions on it. */
+export async function getQueue(name, signal) {
+  const { permissions } = session;
+  const response = await call("AdminService/GetQueue", { name }, signal);
+  permissions.set(name, response.permissions);
+  return response.queue;
 }
 
+/** Whether a response's `permissions` include `READ`, `PUBLISH` or `MANAGE`. */
+export const includesPermission = (permissions = [], permission) =>
+  permissions.includes(`PERMISSION_${permission}`);
+
+/** Whether the token has a permission on a queue. False until `getQueue` has read the queue. */
+export const hasPermission = (permission, queue) =>
+  includesPermission(session.permissions.get(queue), permission);
+
 /** Whether the token may manage at least one queue. */
-export const managesAny = () =>
-  (session.server?.grants ?? []).some(({ permission }) => /_(ADMIN|MANAGE)$/.test(permission));
+export const managesAny = () => includesPermission(session.server?.permissions, "MANAGE");
 
 /** Whether the token may read at least one queue. */
-export const readsAny = () =>
-  managesAny() || (session.server?.grants ?? []).some(({ permission }) => permission === "PERMISSION_READ");
+export const readsAny = () => includesPermission(session.server?.permissions, "READ");
 
 /** Whether the server is reachable. Times are by the browser's clock. */
 export const connection = {
@@ -86,6 +97,13 @@ export const connection = {
   /** When the next retry is due; 0 if none is scheduled. */
   retryAt: 0,
 };
+
+/** Data older than this many milliseconds shows its age. */
+const STALE_AFTER = 6000;
+
+/** Whether data that was read at `readAt` may no longer be true. */
+export const isStale = (readAt) =>
+  Boolean(readAt) && (Date.now() - readAt > STALE_AFTER || connection.lostSince > 0);
 
 let failures = 0;
 let waiting = [];
@@ -124,10 +142,12 @@ export function waitForRetry() {
 
 /** The server responded with an error. `reason` is that of its ErrorInfo, such as `MESSAGE_NOT_FOUND`. */
 class ApiError extends Error {
-  constructor(code, message, reason) {
-    super(message);
+  constructor({ code, message, details = [] }) {
+    super(message || code);
+    const info = details.find(({ type }) => type === "google.rpc.ErrorInfo")?.debug;
     this.code = code;
-    this.reason = reason;
+    this.reason = info?.reason;
+    this.mayHaveApplied = info?.metadata?.applied !== "no";
   }
 }
 
@@ -138,11 +158,24 @@ const RESPONSE_TIMEOUT = 30_000;
 const END_STREAM_FLAG = 2;
 
 /** A unary call: `call("AdminService/GetQueue", { name })`. */
-export async function call(method, request = {}, signal) {
+export async function call(method, request = {}, signal, headers = {}) {
   const timeout = AbortSignal.timeout(RESPONSE_TIMEOUT);
   const abort = signal ? AbortSignal.any([signal, timeout]) : timeout;
-  const response = await post(method, "application/json", JSON.stringify(request), abort, signal);
+  const allHeaders = { "content-type": "application/json", ...headers };
+  const response = await post(method, allHeaders, JSON.stringify(request), abort, signal);
   return guarded(() => response.json(), signal);
+}
+
+/** A call that changes something, for action.js. The server refuses a copy that the browser resends by itself. */
+export async function change(method, request, signal) {
+  const id = crypto.getRandomValues(new BigUint64Array(2)).join("-");
+  try {
+    return await call(method, request, signal, { "bbq-attempt": `${id}.only` });
+  } catch (error) {
+    if (!(error instanceof ConnectionError || error.mayHaveApplied)) throw error;
+    const cause = error instanceof ConnectionError ? `No answer: ${error.message}` : error.message;
+    throw new Error(`${cause}. The change may have been made; check before you try again.`);
+  }
 }
 
 /** A server-streaming call. It throws `ConnectionError` after `idleTimeout` ms without data. */
@@ -151,7 +184,8 @@ export async function* stream(method, request, signal, idleTimeout = RESPONSE_TI
   let timer = setTimeout(() => idle.abort(), idleTimeout);
   try {
     const abort = AbortSignal.any([signal, idle.signal]);
-    const response = await post(method, "application/connect+json", encodeEnvelope(request), abort, signal);
+    const headers = { "content-type": "application/connect+json" };
+    const response = await post(method, headers, encodeEnvelope(request), abort, signal);
     const reader = response.body.getReader();
     let bytes = new Uint8Array();
     for (;;) {
@@ -176,8 +210,8 @@ export async function* stream(method, request, signal, idleTimeout = RESPONSE_TI
   }
 }
 
-async function post(method, type, body, abort, signal) {
-  const headers = { "content-type": type, "connect-protocol-version": "1" };
+async function post(method, ownHeaders, body, abort, signal) {
+  const headers = { ...ownHeaders, "connect-protocol-version": "1" };
   const { token } = session;
   if (token) headers.authorization = `Bearer ${token}`;
   // A relative URL, so that a proxy can serve the page under a path prefix.
@@ -191,7 +225,7 @@ async function post(method, type, body, abort, signal) {
   if (!error?.code) throw connectionError(`the response was HTTP ${response.status}`);
   onConnected();
   // The rejection of an earlier login must not end the current one.
-  throw token === session.token ? apiError(error) : new ApiError(error.code, error.message);
+  throw token === session.token ? apiError(error) : new ApiError(error);
 }
 
 /** Turns a failure of `read` into a `ConnectionError`, unless the caller aborted it. */
@@ -211,10 +245,9 @@ function connectionError(reason) {
   return new ConnectionError(reason);
 }
 
-function apiError({ code, message, details = [] }) {
-  if (code === "unauthenticated") logOut(message);
-  const info = details.find(({ type }) => type === "google.rpc.ErrorInfo");
-  return new ApiError(code, message || code, info?.debug?.reason);
+function apiError(error) {
+  if (error.code === "unauthenticated") logOut(error.message);
+  return new ApiError(error);
 }
 
 /** Connect's envelope: one byte of flags, four of length, then JSON. */

@@ -7,6 +7,7 @@ import {
   ConnectionError,
   call,
   connection,
+  isStale,
   logIn,
   logInFromUrl,
   logOut,
@@ -16,29 +17,50 @@ import {
 } from "./api.js";
 import { ClusterView } from "./cluster.js";
 import { FailuresView } from "./failures.js";
-import { age } from "./format.js";
+import { age, oneLine } from "./format.js";
 import { currentRoute, listenForKeys, routes, showHelp } from "./navigation.js";
+import { withoutWrapping } from "./notation.js";
+import { clearNotices, notices } from "./notices.js";
 import { JobView } from "./queue/job.js";
 import { QueueView } from "./queue/view.js";
 import { QueuesView } from "./queues/view.js";
 import { SchedulesView } from "./schedules/view.js";
 import { TopicsView } from "./topics.js";
-import { afterRender, dialog, dismissNotice, errorMessage, mount, notices, requestRender } from "./ui.js";
+import {
+  afterRender,
+  closeAnyDialog,
+  dialog,
+  errorMessage,
+  guardAgainstRepeats,
+  mount,
+  requestRender,
+} from "./ui.js";
 import { WorkersView } from "./workers.js";
 
-/** Data older than this many milliseconds shows its age. */
-const STALE_AFTER = 6000;
-
-const views = {
+const createViews = () => ({
   queues: new QueuesView(),
   failures: new FailuresView(),
   workers: new WorkersView(),
   schedules: new SchedulesView(),
   topics: new TopicsView(),
   cluster: new ClusterView(),
-};
+});
 
+let views = {};
 let current = null;
+/** The `session.signal` of the login whose data the views hold. */
+let shownLogin = null;
+
+function forgetEarlierLogin() {
+  if (shownLogin === session.signal) return;
+  shownLogin = session.signal;
+  current?.close();
+  [views, current] = [createViews(), null];
+  closeAnyDialog();
+  clearNotices();
+  document.title = "BBQ";
+  afterRender(focusView);
+}
 
 /** The view for a route: the current one if it fits, so that it keeps its state. */
 function viewFor({ view, queue, section, item }) {
@@ -52,6 +74,7 @@ function viewFor({ view, queue, section, item }) {
 
 /** Opens and closes views when the URL or the session changes. */
 function syncView() {
+  forgetEarlierLogin();
   const route = currentRoute();
   const next = session.server ? viewFor(route) : null;
   if (next !== current) {
@@ -63,7 +86,7 @@ function syncView() {
     // list restores its scroll position in the first.
     afterRender(() => afterRender(focusView));
   }
-  if (current instanceof QueueView) current.section = route.section;
+  if (current instanceof QueueView) current.show(route);
 }
 
 function page() {
@@ -84,8 +107,8 @@ function page() {
       <button type="button" class="medium" @click=${showHelp}>Keys <kbd>?</kbd></button>
       <button type="button" @click=${() => logOut()}>Log out</button>
     </nav>
-    ${disconnected()} ${notices()}
     <main id="main" tabindex="-1">${current.template()}</main>
+    <aside class="notices" aria-label="Notices">${disconnected()} ${notices()}</aside>
     ${dialog()}
   `;
 }
@@ -104,16 +127,15 @@ function skip(event) {
 }
 
 function staleness() {
-  const dataAge = current.readAt ? Date.now() - current.readAt : 0;
-  const isStale = dataAge > STALE_AFTER || (dataAge && connection.lostSince);
-  return isStale ? html`<span class="stale">data ${age(dataAge)} old</span>` : nothing;
+  if (!isStale(current.readAt)) return nothing;
+  return html`<span class="stale">data ${age(Date.now() - current.readAt)} old</span>`;
 }
 
 /** Screen readers announce the reason once, but not the countdown. */
 function disconnected() {
   const { lostSince, reason, retryAt } = connection;
   const wait = Math.ceil((retryAt - Date.now()) / 1000);
-  return html`<div class=${lostSince ? "offline" : ""}>
+  return html`<div class=${lostSince ? "notice failure" : ""}>
     <p role="alert">${lostSince ? `No connection: ${reason}.` : nothing}</p>
     ${
       lostSince
@@ -125,29 +147,41 @@ function disconnected() {
 }
 
 let isLoading = false;
+/** Why the server can't say yet what the token allows, for example because the cluster has no leader. */
+let loadError = "";
 
 /** Asks the server what the token allows. No view opens until that is known. */
 async function loadSession() {
-  if (isLoading || !session.token || session.server) return;
+  if (isLoading) return;
   isLoading = true;
   while (session.token && !session.server) {
-    const { token } = session;
+    const { signal } = session;
     try {
-      session.server = await call("AdminService/GetServer");
+      const server = await call("AdminService/GetServer", {}, signal);
+      if (!signal.aborted) session.server = server;
     } catch (error) {
-      if (error instanceof ConnectionError) await waitForRetry();
-      else if (session.token === token) logOut(error.message);
+      // A token that the server rejects has ended its login.
+      if (signal.aborted) continue;
+      loadError = error instanceof ConnectionError ? `No connection: ${error.message}` : error.message;
+      requestRender();
+      await waitForRetry();
     }
   }
-  isLoading = false;
+  [isLoading, loadError] = [false, ""];
   requestRender();
 }
 
 function submitLogin(event) {
   event.preventDefault();
-  const token = new FormData(event.target).get("token").trim();
-  if (token) logIn(token);
-  loadSession();
+  const token = withoutWrapping(new FormData(event.target).get("token")).replace(/^Bearer\s+/i, "");
+  const [stray] = /[^!-~]/u.exec(token) ?? [];
+  if (stray) {
+    const code = stray.codePointAt(0).toString(16).toUpperCase().padStart(4, "0");
+    logOut(`A token has no character such as “${oneLine(stray)}” (U+${code}). Copy only the token itself.`);
+  } else if (token) {
+    logIn(token);
+    loadSession();
+  }
 }
 
 const login = () => html`
@@ -156,9 +190,8 @@ const login = () => html`
     ${errorMessage(session.loginError)}
     ${
       session.token || session.isRedeeming
-        ? html`<p role="status">
-            ${connection.lostSince ? `No connection: ${connection.reason}. Trying again.` : "Connecting…"}
-          </p>`
+        ? html`<p role="status">${loadError ? `${loadError}. Trying again.` : "Connecting…"}</p>
+            ${loadError ? html`<button type="button" @click=${() => logOut()}>Log out</button>` : nothing}`
         : html`<form @submit=${submitLogin}>
             <label for="token">Token</label>
             <input
@@ -181,10 +214,11 @@ const login = () => html`
 `;
 
 logInFromUrl().then(loadSession);
+guardAgainstRepeats();
 listenForKeys(() => current?.keys() ?? {});
 addEventListener("hashchange", () => {
   logInFromUrl().then(loadSession);
-  dismissNotice();
+  closeAnyDialog();
 });
 // Keep the displayed ages current.
 setInterval(() => document.hidden || requestRender(), 1000);

@@ -1,7 +1,7 @@
-// The cluster view: each node's role, reachability, replication lag and free disk space.
+// The cluster view: how many failures the cluster tolerates, and each node's role, health, lag and disk space.
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { Poller, call, session } from "./api.js";
+import { Poller, call, isStale, session } from "./api.js";
 import { count, size } from "./format.js";
 import { errorMessage, requestRender, scrollContainer, table } from "./ui.js";
 
@@ -47,28 +47,46 @@ export class ClusterView {
   }
 
   #nodes() {
-    const { nodes = [], commitIndex = 0, inconsistency } = this.#cluster;
+    const { nodes = [], commitIndex = 0, inconsistency, tolerance = "", toleratedFailures } = this.#cluster;
     if (!nodes.length) {
       return html`<p class="empty">
         This server is standalone. The setting <code>cluster.peers</code> forms a cluster.
       </p>`;
     }
+    if (isStale(this.readAt)) {
+      return html`
+        <p class="banner failing">
+          This node doesn't answer, so the state of the cluster is unknown. Open another node's page.
+        </p>
+        ${scrollContainer(table("Nodes", STALE_COLUMNS, nodes))}
+      `;
+    }
+    const summary = inconsistency || tolerance;
     return html`
-      ${inconsistency ? html`<p class="alarm">${inconsistency}</p>` : ""}
+      <p class=${inconsistency || !toleratedFailures ? "banner failing" : "explanation"}>
+        ${summary.replace(/^./, (letter) => letter.toUpperCase())}.
+      </p>
       ${scrollContainer(table("Nodes", columns(Number(commitIndex)), nodes))}
     `;
   }
 }
 
-function disk({ diskFreeBytes = 0, diskLow }) {
+function disk({ diskFreeBytes = 0, diskLow, diskStalled }) {
   const free = size(Number(diskFreeBytes));
+  if (diskStalled) return html`<span class="alarm">${free}, stalled</span>`;
   if (diskLow) return html`<span class="alarm">${free}, nearly full</span>`;
   return Number(diskFreeBytes) ? free : "unknown";
 }
 
-const columns = (commitIndex) => [
+const NAME_COLUMNS = [
   { header: "node", cell: ({ id }) => id },
   { header: "address", class: "wraps", cell: ({ address }) => address },
+];
+
+const STALE_COLUMNS = [...NAME_COLUMNS, { header: "reachable", cell: () => "unknown" }];
+
+const columns = (commitIndex) => [
+  ...NAME_COLUMNS,
   { header: "role", cell: ({ role }) => ROLES[role] ?? "unknown" },
   { header: "reachable", cell: ({ reachable }) => (reachable ? "yes" : html`<span class="alarm">no</span>`) },
   {

@@ -3,16 +3,29 @@
 // ListFailures reads the messages of one queue, so the view scans rarely, and a bounded number of queues.
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { hasPermission, readsAny } from "./api.js";
+import { getQueue, hasPermission, readsAny, session } from "./api.js";
 import { age, count, since } from "./format.js";
 import { Listing } from "./listing.js";
 import { routes } from "./navigation.js";
-import { RESCAN_INTERVAL, Scan, failedAt, summaryOf, tasksOf, unhandledText } from "./queue/failures.js";
+import {
+  RESCAN_INTERVAL,
+  Scan,
+  failedAt,
+  sizeOf,
+  summaryOf,
+  tasksOf,
+  unhandledText,
+} from "./queue/failures.js";
 import { NO_FILTER, filterFields, isChange } from "./queue/filter.js";
 import { Catalog, deadLetterQueueOf, depthOf, isDeadLetterQueue } from "./queues/catalog.js";
-import { dimmed, scrollContainer, table } from "./ui.js";
+import { dimmed, requestRender, scrollContainer, table } from "./ui.js";
 
 const QUEUES_MAX = 100;
+
+const ORDERS = {
+  "Most first": (one, other) => sizeOf(other) - sizeOf(one),
+  "Latest first": (one, other) => lastFailedAt(other) - lastFailedAt(one),
+};
 
 export class FailuresView {
   title = "Failures";
@@ -21,10 +34,11 @@ export class FailuresView {
   /** Whether the scan left out queues, messages or errors. */
   #isPartial = false;
   #filter = NO_FILTER;
+  #order = "Most first";
   #groups = new Listing({
     load: (signal) => this.#scan(signal),
     interval: RESCAN_INTERVAL,
-    compare: (one, other) => lastFailedAt(other) - lastFailedAt(one),
+    compare: (one, other) => ORDERS[this.#order](one, other),
   });
 
   open() {
@@ -45,15 +59,28 @@ export class FailuresView {
     this.#groups.restart();
   }
 
+  #sortBy(order) {
+    this.#order = order;
+    this.#groups.items.sort(ORDERS[order]);
+    requestRender();
+  }
+
   async #scan(signal) {
     const names = await candidates(signal);
     const groups = [];
-    let isPartial = names.length > QUEUES_MAX;
-    for (const queue of names.slice(0, QUEUES_MAX)) {
+    let [isPartial, scanned] = [false, 0];
+    for (const queue of names) {
+      if (scanned === QUEUES_MAX) {
+        isPartial = true;
+        break;
+      }
       try {
+        if (!session.permissions.has(queue)) await getQueue(queue, signal);
+        if (!hasPermission("READ", queue)) continue;
+        scanned++;
         const scan = await new Scan(queue, this.#filter).advance(signal);
         groups.push(...scan.groups.map((group) => ({ ...group, queue, filter: scan.filter })));
-        isPartial ||= scan.hasMore || scan.isTruncated;
+        isPartial ||= scan.hasMore;
       } catch (error) {
         // The queue may have been deleted since it was listed.
         if (error.code !== "not_found") throw error;
@@ -75,6 +102,18 @@ export class FailuresView {
       <header class="bar">
         <h1>Failures</h1>
         ${filterFields(this.#filter, (change) => this.#filterBy(change))}
+        <div class="choice" role="group" aria-label="Order">
+          ${Object.keys(ORDERS).map(
+            (order) =>
+              html`<button
+                type="button"
+                aria-pressed=${order === this.#order}
+                @click=${() => this.#sortBy(order)}
+              >
+                ${order}
+              </button>`,
+          )}
+        </div>
         <span class="gap"></span>
         <span class="hint">${readAt ? `Scanned ${age(Date.now() - readAt)} ago` : nothing}</span>
         <button type="button" @click=${() => this.#groups.refresh()}>Reload</button>
@@ -105,16 +144,11 @@ export class FailuresView {
  */
 async function candidates(signal) {
   const catalog = new Catalog();
-  await catalog.list(
-    "",
-    () => true,
-    signal,
-    () => {},
-  );
+  await catalog.list("", signal, () => {});
   const { queues } = catalog;
   const found = [];
   for (const queue of queues.values()) {
-    if (!queue.settings || !hasPermission("READ", queue.name)) continue;
+    if (!queue.settings) continue;
     const failed =
       queue.stats.retrying + queue.stats.deadLetterPending + depthOf(deadLetterQueueOf(queue, queues));
     // The messages of a dead-letter queue are found through their source.

@@ -1,4 +1,4 @@
-// Formats numbers, sizes and times for display, and parses attributes.
+// Formats numbers, sizes and times for display.
 //
 // Ages are computed by the server's clock, which may differ from the browser's.
 
@@ -78,20 +78,6 @@ export function shortId(id) {
   const characters = [...oneLine(id)];
   if (characters.length > 28) characters.splice(16, characters.length - 24, "…");
   return characters.join("");
-}
-
-/** Parses `kind=order, region=eu`, or one pair per line, into an object. Throws for a part without `=`. */
-export function parseAttributes(text) {
-  const attributes = {};
-  for (const part of text
-    .split(/[,\n]/)
-    .map((part) => part.trim())
-    .filter(Boolean)) {
-    const index = part.indexOf("=");
-    if (index < 1) throw new Error(`"${part}" is not an attribute: use name=value`);
-    attributes[part.slice(0, index).trim()] = part.slice(index + 1).trim();
-  }
-  return attributes;
 }
 
 /** An enum value without its prefix. JSON has a number for a value that only a newer leader knows. */

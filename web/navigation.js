@@ -3,7 +3,7 @@
 // Routes are plain links, so the browser's history works. `?` lists the shortcuts.
 
 import { html } from "./vendor/lit-html/lit-html.js";
-import { closeDialog, openDialog } from "./ui.js";
+import { hasDialog, openDialog } from "./ui.js";
 
 const encode = encodeURIComponent;
 
@@ -68,14 +68,15 @@ export function listenForKeys(keys) {
 }
 
 function onKeyDown(event) {
-  if (event.ctrlKey || event.altKey || event.metaKey || document.querySelector("dialog[open]")) return;
+  if (event.ctrlKey || event.altKey || event.metaKey || hasDialog()) return;
   const isTyping = event.target.matches("textarea, select, input:not([type=checkbox], [type=radio])");
   if (isTyping && !(event.target.type === "search" && ["ArrowDown", "Escape"].includes(event.key))) return;
   if (event.key === "Escape" && isTyping && event.target.value) return clear(event);
   const key = viewKeys()[event.key] ?? GLOBAL_KEYS[event.key];
   if (!key?.run) return;
   event.preventDefault();
-  key.run();
+  // Holding a key moves through a list, but never repeats an action.
+  if (!event.repeat || !viewKeys()[event.key]) key.run();
 }
 
 /** Not all browsers clear a search field on Escape. */
@@ -115,8 +116,8 @@ export function showHelp() {
   const rows = [...Object.entries(viewKeys()), ...Object.entries(GLOBAL_KEYS)].filter(
     ([, key]) => key.description,
   );
-  openDialog(
-    "Keys",
+  const dialog = openDialog(
+    () => "Keys",
     () => html`
       <table class="keys">
         <tbody>
@@ -129,7 +130,7 @@ export function showHelp() {
           )}
         </tbody>
       </table>
-      <footer><button type="button" autofocus @click=${() => closeDialog()}>Close</button></footer>
+      <footer><button type="button" autofocus @click=${() => dialog.close()}>Close</button></footer>
     `,
   );
 }

@@ -2,10 +2,11 @@
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { Poller, call, readsAny } from "./api.js";
-import { parseAttributes, plural } from "./format.js";
+import { plural } from "./format.js";
 import { routes } from "./navigation.js";
+import { parseAttributes } from "./notation.js";
+import { attributesField } from "./queue/fields.js";
 import {
-  closeDialog,
   dimmed,
   errorMessage,
   explanation,
@@ -139,19 +140,17 @@ function testRouting(topic) {
     requestRender();
   }
 
-  openDialog(
-    "Where would a message go?",
+  const dialog = openDialog(
+    () => "Where would a message go?",
     () => html`
       <form @submit=${submit}>
         <label>Topic <input name="topic" value=${topic} required spellcheck="false" /></label>
         <label>Routing key <input name="routingKey" spellcheck="false" autofocus /></label>
-        <label
-          >Attributes <input name="attributes" spellcheck="false" placeholder="name=value, name=value"
-        /></label>
+        ${attributesField()}
         <div aria-live="polite">${explanation(response)}</div>
         ${errorMessage(error)}
         <footer>
-          <button type="button" @click=${() => closeDialog()}>Close</button>
+          <button type="button" @click=${() => dialog.close()}>Close</button>
           <button type="submit" class="primary">Test</button>
         </footer>
       </form>

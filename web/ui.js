@@ -1,4 +1,4 @@
-// Rendering, and the components that views share: dialogs, notices, tables and sparklines.
+// Rendering, and the components that views share: dialogs, tables and sparklines.
 //
 // Invariant: only `requestRender` writes to the document, from lit-html templates, so untrusted text such as
 // a message body can never become markup.
@@ -36,53 +36,88 @@ export function afterRender(callback) {
   requestRender();
 }
 
+let areClicksEnded = false;
+let isClickStale = false;
+
+/** Ignores the rest of a double click, which would hit whatever the first click has put under the pointer. */
+export function endClicks() {
+  areClicksEnded = true;
+}
+
+/** Ignores the click that is under way, if it is for a button of a list that is about to change. */
+export function dropStaleClick() {
+  isClickStale = true;
+}
+
+export function guardAgainstRepeats() {
+  const ignore = (event) => (event.preventDefault(), event.stopPropagation());
+  const onClick = (event) => {
+    if (event.detail && isClickStale && event.target.closest("main button")) ignore(event);
+    else if (event.detail === 1) areClicksEnded = false;
+    else if (event.detail > 1 && areClicksEnded) ignore(event);
+  };
+  // A held Enter would press a button, and then the button of the dialog that opens.
+  const onKeyDown = (event) => {
+    if (event.repeat && event.key === "Enter" && !event.target.matches("textarea")) ignore(event);
+  };
+  addEventListener("mousedown", () => (isClickStale = false), { capture: true });
+  addEventListener("click", onClick, { capture: true });
+  addEventListener("keydown", onKeyDown, { capture: true });
+}
+
 let currentDialog = null;
 
 const dialogElement = () => document.querySelector("dialog");
 
-/** Shows a modal dialog, replacing any other. Resolves to the value of `closeDialog`; undefined on Escape. */
+/**
+ * Shows a modal dialog in place of any other. `title` and `content` return templates. The result's `close` closes
+ * this dialog only, and its `signal` aborts when the dialog closes.
+ */
 export function openDialog(title, content) {
-  closeDialog();
-  return new Promise((resolve) => {
-    currentDialog = { title, content, resolve };
-    afterRender(() => {
-      dialogElement().showModal();
-      // Select a prefilled value, so that typing replaces it.
-      document.activeElement.select?.();
-    });
+  closeAnyDialog();
+  endClicks();
+  const controller = new AbortController();
+  const opened = (currentDialog = { title, content, controller });
+  afterRender(() => {
+    if (currentDialog !== opened) return;
+    dialogElement().showModal();
+    // Select a prefilled value, so that typing replaces it.
+    if (document.activeElement.matches("input")) document.activeElement.select();
   });
+  return {
+    get isOpen() {
+      return currentDialog === opened;
+    },
+    close() {
+      if (currentDialog === opened) closeAnyDialog();
+    },
+    signal: controller.signal,
+  };
 }
 
-export function closeDialog(value) {
+/** For when the user leaves: by Escape, a link, Back or a logout. */
+export function closeAnyDialog() {
   if (!currentDialog) return;
-  const { resolve } = currentDialog;
+  const { controller } = currentDialog;
   currentDialog = null;
-  dialogElement().close();
+  dialogElement()?.close();
+  endClicks();
   requestRender();
-  resolve(value);
+  controller.abort();
 }
 
-/** Asks for confirmation of an irreversible action. */
-export const confirmAction = (title, text, label, declineLabel = "Cancel") =>
-  openDialog(
-    title,
-    () => html`
-      <p>${text}</p>
-      <footer>
-        <button type="button" @click=${() => closeDialog(false)}>${declineLabel}</button>
-        <button type="button" class="danger" @click=${() => closeDialog(true)}>${label}</button>
-      </footer>
-    `,
-  );
+export const hasDialog = () => currentDialog !== null;
 
+/** Each dialog gets new elements, so that no typed text passes from one to the next. */
 export const dialog = () => html`
-  <dialog aria-labelledby="dialog-title" @cancel=${(event) => (event.preventDefault(), closeDialog())}>
-    ${
-      currentDialog
-        ? html`<h2 id="dialog-title">${currentDialog.title}</h2>
-            ${currentDialog.content()}`
-        : nothing
-    }
+  <dialog aria-labelledby="dialog-title" @cancel=${(event) => (event.preventDefault(), closeAnyDialog())}>
+    ${repeat(
+      currentDialog ? [currentDialog] : [],
+      (opened) => opened,
+      ({ title, content }) =>
+        html`<h2 id="dialog-title">${title()}</h2>
+          ${content()}`,
+    )}
   </dialog>
 `;
 
@@ -92,49 +127,6 @@ export const errorMessage = (text) => (text ? html`<p class="error" role="alert"
 export const dimmed = (text) => html`<span class="dimmed">${text}</span>`;
 
 export const workerName = (name) => (name ? html`<bdi>${oneLine(name)}</bdi>` : dimmed("no name"));
-
-/** How long a success notice is shown, in milliseconds. */
-const NOTICE_DURATION = 8000;
-
-let notice = null;
-
-/** Shows a notice that disappears after a while. */
-export function showSuccess(text) {
-  const shown = (notice = { text });
-  setTimeout(() => notice === shown && dismissNotice(), NOTICE_DURATION);
-  requestRender();
-}
-
-/** Shows a notice that stays until it is replaced. */
-export function showProgress(text) {
-  notice = { text };
-  requestRender();
-}
-
-/** Shows an error until the user closes it, navigates, or another notice replaces it. */
-export function showError(label, error) {
-  notice = { text: `${label}: ${error.message}`, isFailure: true };
-  requestRender();
-}
-
-export function dismissNotice() {
-  notice = null;
-  requestRender();
-}
-
-export const notices = () => html`
-  <div class="notice" role="status">
-    ${notice && !notice.isFailure ? html`<p>${notice.text}</p>` : nothing}
-  </div>
-  <div class="notice failure" role="alert">
-    ${
-      notice?.isFailure
-        ? html`<p>${notice.text}</p>
-            <button type="button" @click=${dismissNotice}>Close</button>`
-        : nothing
-    }
-  </div>
-`;
 
 /**
  * A table whose rows become labelled lists on a narrow screen. A column is `{ header, class, cell(item) }`,
@@ -170,8 +162,8 @@ function cell(column, index, item) {
   </td>`;
 }
 
-/** The row height in pixels; must match tables.css. */
-const ROW_HEIGHT = 30;
+/** In pixels. A touch screen has higher rows. */
+const rowHeight = () => Number.parseFloat(getComputedStyle(document.body).getPropertyValue("--row-height"));
 /** Rows rendered above and below the viewport, so that the focus can move there. */
 const OVERSCAN = 10;
 
@@ -181,9 +173,9 @@ const frame = () => document.querySelector(".frame");
 export function visibleRange(length) {
   const { scrollTop = 0, clientHeight = 1000 } = frame() ?? {};
   const tableTop = frame()?.querySelector("table")?.offsetTop ?? 0;
-  const first = Math.floor(Math.max(0, scrollTop - tableTop) / ROW_HEIGHT);
+  const first = Math.floor(Math.max(0, scrollTop - tableTop) / rowHeight());
   const from = Math.max(0, Math.min(first, length) - OVERSCAN);
-  return [from, Math.min(length, first + Math.ceil(clientHeight / ROW_HEIGHT) + OVERSCAN)];
+  return [from, Math.min(length, first + Math.ceil(clientHeight / rowHeight()) + OVERSCAN)];
 }
 
 /** Renders only the visible rows of a long table. `row(item, ariaRowIndex)` renders one. */
@@ -191,7 +183,7 @@ export function virtualRows(items, columns, key, row) {
   const [from, to] = visibleRange(items.length);
   const spacer = (count) =>
     html`<tr class="spacer" aria-hidden="true">
-      <td colspan=${columns} .style=${`height: ${count * ROW_HEIGHT}px`}></td>
+      <td colspan=${columns} .style=${`height: ${count * rowHeight()}px`}></td>
     </tr>`;
   return html`
     ${from > 0 ? spacer(from) : ""}

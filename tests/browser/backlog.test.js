@@ -79,46 +79,6 @@ test("a typed key is paused for a time, and its rate is set and removed without 
   });
 });
 
-test("a hold's request is sent once, and its late answer leaves another dialog open", async () => {
-  await createQueue("slow");
-  await publish("slow", { body: "x", kind: "mail" });
-  await open("/queues/slow/backlog", async (page) => {
-    const answer = Promise.withResolvers();
-    let requests = 0;
-    await page.route("**/UpdateHold", async (route) => {
-      requests++;
-      await answer.promise;
-      await route.continue();
-    });
-    await button(page, "Pause kind “mail”").click();
-    await button(dialogOf(page), "Pause").dblclick();
-    await button(dialogOf(page), "Close").click();
-    await button(page, "Throttle a kind or key").click();
-    await page.getByRole("textbox", { name: "Rate" }).waitFor();
-    answer.resolve();
-    await page.getByText("is now paused").waitFor();
-    assert.ok(await page.getByRole("textbox", { name: "Rate" }).isVisible());
-    assert.equal(requests, 1);
-  });
-});
-
-test("a lost answer is reported as unknown, and the dialog closes when its page is left", async () => {
-  await createQueue("lost");
-  await publish("lost", { body: "x", kind: "mail" });
-  await open("/queues/lost/backlog", async (page) => {
-    await page.route("**/UpdateHold", async (route) => {
-      await route.fetch();
-      await route.abort();
-    });
-    await button(page, "Pause kind “mail”").click();
-    await button(dialogOf(page), "Pause").click();
-    await dialogOf(page).getByText("The change may have been made").waitFor();
-    await page.getByText("paused until resumed", { exact: true }).waitFor();
-    await page.goBack();
-    await dialogOf(page).waitFor({ state: "hidden" });
-  });
-});
-
 test("a queue whose messages are held leads to its backlog, where long names stay text and fit a phone", async (t) => {
   const [queue, kind] = ["held", `<img src=x>${"W".repeat(100)}`];
   await createQueue(queue);

@@ -1,6 +1,6 @@
 // Opens the page in Chromium for a test.
 //
-// A script error, or a request to another host, fails the test that caused it.
+// A script error, a request to another host, or a change that bypasses action.js fails the test that caused it.
 
 import assert from "node:assert/strict";
 import { after, before } from "node:test";
@@ -34,7 +34,7 @@ function delayRendering() {
 export async function open(path, check, { as = token, at = address, colorScheme = "light" } = {}) {
   const page = await context.newPage();
   await page.emulateMedia({ colorScheme });
-  page.setDefaultTimeout(60_000);
+  page.setDefaultTimeout(Number(process.env.BBQ_BROWSER_TIMEOUT ?? 60_000));
   const problems = [];
   page.on("pageerror", (error) => problems.push(error.stack));
   page.on(
@@ -47,6 +47,7 @@ export async function open(path, check, { as = token, at = address, colorScheme 
   });
   page.on("request", (request) => {
     if (!request.url().startsWith(`${at}/`)) problems.push(`a request to ${request.url()}`);
+    if (isChange(request) && !request.headers()["bbq-attempt"]) problems.push(`unguarded: ${request.url()}`);
   });
   try {
     await page.goto(`${at}/${as ? await loginFragment(as) : ""}`);
@@ -63,6 +64,15 @@ export async function open(path, check, { as = token, at = address, colorScheme 
     await page.close();
   }
 }
+
+/** Whether a request of the page is a call that changes something. */
+export const isChange = (request) =>
+  /Service\/(?!Get|List|Peek|Count|Explain|Watch)/.test(request.url()) &&
+  !request.postDataJSON().validateOnly;
+
+/** Gives the route of each call that changes something to `handle`. */
+export const interceptChanges = (page, handle) =>
+  page.route("**/bbq.v1.*/*", (route) => (isChange(route.request()) ? handle(route) : route.continue()));
 
 /** Waits until a new view has taken the focus, in its third render. Input before that may miss its target. */
 export const viewOpened = (page) =>

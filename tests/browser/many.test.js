@@ -2,8 +2,8 @@
 
 import test from "node:test";
 import assert from "node:assert/strict";
-import { open, row } from "./browser.js";
-import { createQueue, publish, subscribe } from "./server.js";
+import { button, open, row } from "./browser.js";
+import { createQueue, fail, publish, subscribe } from "./server.js";
 
 const COUNT = 1200;
 const name = (number) => `tenant-${String(number).padStart(4, "0")}`;
@@ -16,8 +16,11 @@ test("only the visible rows of many queues are rendered, and all can be found", 
   };
   await Promise.all(Array.from({ length: 16 }, create));
   await publish(name(1150), "a", "b");
+  await fail(name(1180), "timeout", ["a"]);
   await open("/queues", async (page) => {
     await row(page, name(0), "0");
+    assert.equal(await button(page, "Failing 0").count(), 0);
+    await button(page, "Failing 1").waitFor();
     assert.ok((await page.getByRole("row").count()) < 60);
     const filter = page.getByRole("searchbox");
     await filter.fill("tenant-115");

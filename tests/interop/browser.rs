@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::process::Output;
 use std::time::Duration;
 
+use bbq_harness::Server;
 use bbq_harness::command::bbq_path;
-use bbq_harness::{Server, is_acceptance};
 use futures_util::{StreamExt as _, stream};
 use tokio::process::Command;
 
 use crate::namespaces::Network;
 
 /// The timeout for installing Chromium, and for one run.
-const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(1500);
 
 #[tokio::test]
 async fn the_web_page_passes_its_tests_in_a_browser() {
@@ -27,12 +27,7 @@ async fn run_all() {
     if let Some(directory) = std::env::var_os("BBQ_PICTURES") {
         return run(&[tests().join("pictures.js"), directory.into()]).await;
     }
-    let suffixes: &[&str] = if is_acceptance() {
-        &[".test.js"]
-    } else {
-        &["/queue.test.js", "/hostile.test.js", "/jobs.test.js", "/backlog.test.js"]
-    };
-    let is_test = |file: &PathBuf| suffixes.iter().any(|suffix| file.to_string_lossy().ends_with(suffix));
+    let is_test = |file: &PathBuf| file.to_string_lossy().ends_with(".test.js");
     let files = std::fs::read_dir(tests()).unwrap().map(|entry| entry.unwrap().path());
     // Each file gets its own server, or the queues of one would show in the lists and filters of another.
     let run_file = async |file| run(&["--test".into(), file]).await;

@@ -1,14 +1,10 @@
 // "Edit and retry": moves one dead letter back to its source queue with a corrected body.
-//
-// Invariant: the bytes that the user did not edit stay as they are. A textarea turns every line ending into LF,
-// so CRLF is restored on submit, and a body with mixed line endings is not offered for editing.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { call, hasPermission } from "../api.js";
-import { openForm } from "../form.js";
+import { openAction } from "../action.js";
 import { oneLine } from "../format.js";
 import { skipReason } from "./actions.js";
-import { base64 } from "./publish.js";
+import { bodyField, bodyOf, isEditable } from "./fields.js";
 
 /**
  * @typedef {object} DeadLetter
@@ -20,26 +16,17 @@ import { base64 } from "./publish.js";
  */
 
 /**
- * The button that opens the editor, if the body can be edited and the user may retry the dead letter.
+ * The button that opens the editor, if the body can be edited.
  * @param {DeadLetter} deadLetter
  * @param {() => void} changed Called after each attempt to retry.
  */
 export function correctionButton(deadLetter, changed) {
-  const { source, text } = deadLetter;
-  if (text === null || !isEditable(text) || !hasPermission("MANAGE", source)) return nothing;
+  const { text } = deadLetter;
+  if (!isEditable(text)) return nothing;
   return html`<button type="button" @click=${() => edit({ ...deadLetter, text }, changed)}>
     Edit and retry
   </button>`;
 }
-
-/** @param {string} text */
-const lineEndingOf = (text) => (text.includes("\r\n") ? "\r\n" : "\n");
-
-/**
- * Any control character but tabs and one kind of line ending means binary data, or mixed line endings.
- * @param {string} text
- */
-const isEditable = (text) => !/[^\P{Cc}\t]/u.test(text.replaceAll(lineEndingOf(text), ""));
 
 /**
  * @param {DeadLetter & { text: string }} deadLetter
@@ -47,20 +34,10 @@ const isEditable = (text) => !/[^\P{Cc}\t]/u.test(text.replaceAll(lineEndingOf(t
  */
 function edit({ source, queue, sequence, id, text }, changed) {
   const name = id ? `the job ${oneLine(id)}` : `message ${sequence} of ${queue}`;
-  return openForm({
+  return openAction({
     title: `Edit and retry ${name}`,
     fields: html`
-      <label
-        >Body
-        <textarea
-          name="body"
-          rows="12"
-          spellcheck="false"
-          autocapitalize="off"
-          autocorrect="off"
-          .value=${text}
-        ></textarea>
-      </label>
+      ${bodyField(text, 12)}
       <p class="hint">
         The message returns to ${source} with this body, and keeps its ID and options. The old body is not
         kept.
@@ -68,10 +45,10 @@ function edit({ source, queue, sequence, id, text }, changed) {
     `,
     verb: "Retry",
     changed,
-    async submit(valueOf) {
-      const body = base64(valueOf("body").replaceAll("\n", lineEndingOf(text)));
+    async submit({ send, valueOf }) {
+      const body = bodyOf(valueOf("body"), text);
       const request = { queue, selector: { sequences: [sequence], id }, body };
-      const { moved, skipped: [skip] = [] } = await call("AdminService/RedriveMessages", request);
+      const { moved, skipped: [skip] = [] } = await send("AdminService/RedriveMessages", request);
       if (moved) return `Retried ${name} with the new body.`;
       const reason = skip ? skipReason(skip.reason) : `the dead letter has left ${queue}`;
       throw new Error(`Nothing was retried: ${reason}.`);

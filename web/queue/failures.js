@@ -4,23 +4,26 @@
 // ListFailures reads the messages themselves, so the tab scans rarely, a bounded part at a time, and not by
 // itself while the user reads a group.
 //
-// Invariant: an action uses the filter of the scan that is on the screen, never text that was only typed.
+// Invariant: an action uses the filter of the scan that is on the screen.
 
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { Poller, call, hasPermission } from "../api.js";
+import { Poller, call, getQueue, hasPermission } from "../api.js";
 import { age, count, dateTime, oneLine, plural, since, until } from "../format.js";
 import { currentRoute, routes } from "../navigation.js";
-import { confirmAction, dimmed, errorMessage, requestRender, showError, workerName } from "../ui.js";
-import { Actions, applyAction } from "./actions.js";
+import { afterRender, dimmed, errorMessage, requestRender, workerName } from "../ui.js";
+import { Actions } from "./actions.js";
 import { correctionButton } from "./correction.js";
 import { NO_FILTER, conditionsOf, filterFields, isChange, isFiltered } from "./filter.js";
 import { bodyText, earlierErrorList, jobLink, jobName, preview, reasonText } from "./message.js";
 
 /** The least time between two scans that the user did not ask for, in milliseconds. */
 export const RESCAN_INTERVAL = 30_000;
-/** A scan stops after this many calls, until the user asks for more. */
+/** A scan stops after this many calls, until the user asks for more. A call that ends at GROUPS_MAX counts less. */
 const PAGES_STEP = 4;
+const FULL_PAGE_COST = 0.1;
+/** The number of groups shown at first, and added by the "more" button. */
+const ROWS_STEP = 200;
 /** The server returns at most this many groups per call, and examples per group. */
 const GROUPS_MAX = 100;
 const EXAMPLES_MAX = 50;
@@ -32,8 +35,6 @@ export class Scan {
   /** Largest first: `{ id, summary, retrying, unhandled, dead, examples }`. */
   groups = [];
   deadLetterQueue = "";
-  /** Whether the server left out small groups. */
-  isTruncated = false;
   #queue;
   #pageToken = "";
 
@@ -54,24 +55,25 @@ export class Scan {
 
   /** Reads the next pages. */
   async advance(signal) {
-    for (let pages = 0; pages === 0 || (this.hasMore && pages < PAGES_STEP); pages++) {
+    let cost = 0;
+    do {
       const request = { queue: this.#queue, selector: this.filter, pageToken: this.#pageToken };
-      this.#merge(await call("AdminService/ListFailures", request, signal));
-    }
+      const page = await call("AdminService/ListFailures", request, signal);
+      this.#merge(page);
+      cost += page.groups?.length >= GROUPS_MAX ? FULL_PAGE_COST : 1;
+    } while (this.hasMore && cost < PAGES_STEP);
     return this;
   }
 
   #merge({ groups = [], nextPageToken = "", deadLetterQueue = "" }) {
     const byId = new Map(this.groups.map((group) => [group.id, group]));
-    for (const { id, summary = "", retrying = 0, dead = 0, examples = [] } of groups) {
+    for (const { id, summary = "", retrying = 0, unhandled = 0, dead = 0, examples = [] } of groups) {
       const before = byId.get(id) ?? { retrying: 0, unhandled: 0, dead: 0, examples: [] };
-      // The server counts unhandled jobs as retrying, and only the examples tell the two apart.
-      const unhandled = examples.length && examples.every(isUnhandled) ? Number(retrying) : 0;
       byId.set(id, {
         id,
         summary,
-        retrying: before.retrying + Number(retrying) - unhandled,
-        unhandled: before.unhandled + unhandled,
+        retrying: before.retrying + Number(retrying) - Number(unhandled),
+        unhandled: before.unhandled + Number(unhandled),
         dead: before.dead + Number(dead),
         examples: [...before.examples, ...examples]
           .sort((one, other) => failedAt(other) - failedAt(one))
@@ -79,13 +81,12 @@ export class Scan {
       });
     }
     this.groups = [...byId.values()].sort((one, other) => sizeOf(other) - sizeOf(one));
-    this.isTruncated ||= groups.length >= GROUPS_MAX;
     this.deadLetterQueue = deadLetterQueue;
     this.#pageToken = nextPageToken;
   }
 }
 
-const sizeOf = ({ retrying, unhandled, dead }) => retrying + unhandled + dead;
+export const sizeOf = ({ retrying, unhandled, dead }) => retrying + unhandled + dead;
 
 const isUnhandled = ({ dead, failure }) => !dead && Boolean(failure?.unhandled);
 
@@ -101,6 +102,9 @@ export class Failures {
   /** Whether the user asked for a scan that has not finished. */
   #isRequested = true;
   #isLoadingMore = false;
+  #rowsMax = ROWS_STEP;
+  /** The id of the group that a link has named, until the page has scrolled to it. */
+  #linked = "";
   /** The open group: its `id`, the key of the open `message`, and `examples` once more have been loaded. */
   #open = null;
   #error = "";
@@ -116,11 +120,21 @@ export class Failures {
     return hasPermission("MANAGE", this.#queue);
   }
 
+  /** The dead letters that the token may see, but not change. Those of a named dead-letter queue need their own grant. */
+  #lockedIn({ dead }) {
+    const { deadLetterQueue } = this.#scan;
+    return deadLetterQueue && !hasPermission("MANAGE", deadLetterQueue) ? dead : 0;
+  }
+
+  #mayChangeSome(counts) {
+    return this.#mayChange && sizeOf(counts) > this.#lockedIn(counts);
+  }
+
   open() {
     if (!hasPermission("READ", this.#queue)) return;
     this.#isRequested = true;
     const { item, filter } = currentRoute();
-    if (item) [this.#open, this.#filter] = [{ id: item }, filter];
+    if (item) [this.#open, this.#filter, this.#linked] = [{ id: item }, filter, item];
     const onError = (error) => {
       [this.#error, this.#scan, this.#isRequested] = [error.message, null, false];
       requestRender();
@@ -147,7 +161,7 @@ export class Failures {
     if (!this.#mayChange) return {};
     const key = (description, run) => ({
       description,
-      run: () => this.#focusedGroup && run(this.#focusedGroup),
+      run: () => this.#focusedGroup && this.#mayChangeSome(this.#focusedGroup) && run(this.#focusedGroup),
     });
     return {
       r: key("retry the group", (group) => this.#retry(group)),
@@ -164,18 +178,35 @@ export class Failures {
     const isDue = Date.now() - this.#scannedAt >= RESCAN_INTERVAL && !this.#open && !this.#scan?.hasMore;
     if (!this.#isRequested && !isDue) return;
     const from = performance.now();
-    this.#scan = await new Scan(this.#queue, this.#filter).advance(signal);
+    const scan = await new Scan(this.#queue, this.#filter).advance(signal);
+    if (scan.deadLetterQueue) await getQueue(scan.deadLetterQueue, signal);
+    this.#scan = scan;
     this.#scanTime = performance.now() - from;
     this.#scannedAt = Date.now();
     [this.#error, this.#isRequested] = ["", false];
     const group = this.#scan.groups.find(({ id }) => id === this.#open?.id);
     this.#open = group ? { message: keyOf(group.examples[0]), ...this.#open, examples: null } : null;
+    if (this.#linked) this.#revealLinked(group);
     requestRender();
+  }
+
+  #revealLinked(group) {
+    this.#linked = "";
+    if (!group) {
+      this.#error = "No message has the error of this link any more.";
+      return;
+    }
+    this.#rowsMax = Math.max(this.#rowsMax, this.#scan.groups.indexOf(group) + 1);
+    afterRender(() => {
+      const element = document.querySelector(`[data-group="${group.id}"]`);
+      element?.querySelector("[data-open]").focus({ preventScroll: true });
+      element?.scrollIntoView({ block: "start" });
+    });
   }
 
   #filterBy(change) {
     if (!isChange(this.#filter, change)) return;
-    this.#filter = { ...this.#filter, ...change };
+    [this.#filter, this.#scan] = [{ ...this.#filter, ...change }, null];
     this.refresh();
   }
 
@@ -184,7 +215,7 @@ export class Failures {
     if (this.#isLoadingMore) return;
     this.#isLoadingMore = true;
     requestRender();
-    await load().catch((error) => showError("Loading more failures failed", error));
+    await load().catch((error) => (this.#error = error.message));
     this.#isLoadingMore = false;
     requestRender();
   }
@@ -199,34 +230,37 @@ export class Failures {
     requestRender();
   }
 
-  /** What an action on a group, or else on everything listed, affects: its filter, and the same in words. */
-  #selection(group) {
-    const { filter, totals, hasMore, isTruncated } = this.#scan;
-    const counts = group ?? totals;
+  /** What an action on a group, or else on everything listed, affects: the selection, and the same in words. */
+  #target(group) {
+    const { filter, deadLetterQueue, totals } = this.#scan;
     const conditions = conditionsOf(filter);
     if (group) conditions.unshift(`with the error “${summaryOf(group)}”`);
+    const isLocked = this.#lockedIn(group ?? totals) > 0;
     return {
-      filter: { ...filter, groupId: group?.id, failed: true },
-      number: `${hasMore || isTruncated ? "at least " : ""}${plural(sizeOf(counts), "failed message")}`,
+      selection: { filter: { ...filter, groupId: group?.id, failed: true } },
       text: html`All failed messages of ${this.#queue} <bdi>${conditions.join(", and ")}</bdi>`,
-      counts: `At the last scan: ${describe(counts)}.`,
+      exception: isLocked
+        ? `The dead letters stay, because this token may not manage ${deadLetterQueue}.`
+        : nothing,
     };
   }
 
-  async #retry(group) {
-    const { filter, number, text, counts } = this.#selection(group);
-    if (!(await confirmAction(`Retry ${number}?`, html`${text} become ready now. ${counts}`, "Retry")))
-      return;
-    await applyAction("retry", this.#queue, [filter]);
-    this.#changed();
+  #retry(group) {
+    const { selection, text, exception } = this.#target(group);
+    const counts = group ?? this.#scan.totals;
+    const number = plural(sizeOf(counts) - this.#lockedIn(counts), "failed message");
+    const title = `Retry ${this.#scan.hasMore ? "at least " : ""}${number}?`;
+    const question = html`${text} become ready now. At the last scan: ${describe(counts)}. ${exception}`;
+    return new Actions(this.#queue, this.#changed).ask("retry", selection, title, question);
   }
 
-  async #delete(group) {
-    const { filter, number, text, counts } = this.#selection(group);
-    const warning = html`${text} will be deleted permanently. ${counts}`;
-    if (!(await confirmAction(`Delete ${number}?`, warning, "Delete"))) return;
-    await applyAction("delete", this.#queue, [filter]);
-    this.#changed();
+  #delete(group) {
+    const { selection, text, exception } = this.#target(group);
+    const numberOf = ({ total, dead }) => total - (exception === nothing ? 0 : dead);
+    return new Actions(this.#queue, this.#changed).askToDelete(selection, {
+      title: (counts) => `Delete ${counts ? plural(numberOf(counts), "failed message") : "failed messages"}?`,
+      text: () => html`${text} will be deleted permanently. ${exception}`,
+    });
   }
 
   template() {
@@ -238,7 +272,7 @@ export class Failures {
     return html`
       <div class="bar">
         ${filterFields(this.#filter, (change) => this.#filterBy(change))}
-        ${this.#mayChange && this.#scan?.groups.length ? this.#buttons() : nothing}
+        ${this.#scan && this.#mayChangeSome(this.#scan.totals) ? this.#buttons() : nothing}
         <span class="gap"></span>
         <span class="hint">
           ${this.#isRequested ? "Scanning…" : this.#scan ? `Scanned ${age(Date.now() - this.#scannedAt)} ago` : nothing}
@@ -271,17 +305,17 @@ export class Failures {
           ? html`<p class="hint">
                 ${plural(groups.length, "error")}:
                 ${describe(totals)}${totals.dead && deadLetterQueue ? link : nothing}.
-                ${scan.isTruncated ? "The rarest errors are left out; a search finds them." : nothing}
               </p>
               <ul class="failures" aria-label="Errors">
                 ${repeat(
-                  groups,
+                  groups.slice(0, this.#rowsMax),
                   ({ id }) => id,
                   (group) => this.#group(group, sizeOf(totals)),
                 )}
               </ul>`
           : html`<p class="empty">${scan.hasMore ? "Nothing found so far." : none}</p>`
       }
+      ${groups.length > this.#rowsMax ? this.#moreButton("Show rarer errors", async () => (this.#rowsMax += ROWS_STEP)) : nothing}
       ${scan.hasMore ? this.#moreButton("This is only a part of the messages. Scan further", () => scan.advance()) : nothing}
     `;
   }
@@ -317,7 +351,7 @@ export class Failures {
           <span class=${dead ? "alarm" : "dimmed"}>${count(dead)} dead</span>
           ${dimmed(latest ? `${age(since(latest))} ago` : "")}
         </span>
-        ${this.#mayChange ? this.#groupButtons(group) : nothing}
+        ${this.#mayChangeSome(group) ? this.#groupButtons(group) : nothing}
       </div>
       ${isOpen ? this.#examples(group, this.#open) : nothing}
     </li>`;
@@ -391,7 +425,7 @@ export class Failures {
           >${isCut(example) ? "…" : nothing}
         </dd>
       </dl>
-      ${this.#mayChange ? this.#exampleButtons(example) : nothing}
+      ${this.#mayChange && hasPermission("MANAGE", queue) ? this.#exampleButtons(example) : nothing}
     </div>`;
   }
 
@@ -400,11 +434,11 @@ export class Failures {
     const text = isCut(example) ? null : bodyText(bodyPrefix);
     const actions = new Actions(queue, this.#changed);
     const one = { sequences: [sequence] };
-    const retry = dead ? () => actions.retry(one) : retryAt && (() => actions.promote(one));
+    const retry = dead ? "retry" : retryAt && "promote";
     return html`<div class="actions">
-      ${retry ? html`<button type="button" @click=${retry}>Retry this message</button>` : nothing}
+      ${retry ? actions.button("Retry this message", retry, one) : nothing}
       ${dead ? correctionButton({ source: this.#queue, queue, sequence, id, text }, this.#changed) : nothing}
-      <button type="button" @click=${() => actions.delete(one)}>Delete this message</button>
+      ${actions.button("Delete this message", "delete", one)}
     </div>`;
   }
 }

@@ -4,10 +4,10 @@
 // Invariant: a request carries either the pause or the rate, so it never undoes a change to the other.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { call } from "../api.js";
-import { openForm } from "../form.js";
+import { openAction } from "../action.js";
 import { dateTime, oneLine } from "../format.js";
-import { parseDuration, rateLimit } from "./settings.js";
+import { parseDuration } from "../notation.js";
+import { rateLimit } from "./settings.js";
 
 /** @typedef {{ kind?: string, fairnessKey?: string, orderingKey?: string }} Group One of the fields is set. */
 /** @typedef {Group & { pausedAt?: string, pausedUntil?: string, rateLimit?: object, waiting?: string }} Hold */
@@ -114,16 +114,16 @@ export class HoldDialogs {
    */
   #open(verb, hold, fields, changeOf) {
     const queue = this.#queue;
-    return openForm({
+    return openAction({
       title: `${verb} ${hold ? `the ${groupText(hold)}` : "a kind or key"} in ${queue}`,
       fields: html`${hold ? nothing : GROUP_FIELDS} ${fields}`,
       verb,
       changed: this.#changed,
-      async submit(valueOf) {
+      async submit({ send, valueOf }) {
         const group = hold
           ? { kind: hold.kind, fairnessKey: hold.fairnessKey }
           : { [valueOf("field")]: valueOf("group").trim() };
-        const response = await call("AdminService/UpdateHold", { queue, ...group, ...changeOf(valueOf) });
+        const response = await send("AdminService/UpdateHold", { queue, ...group, ...changeOf(valueOf) });
         const tense = response.changed ? "is now" : "was already";
         return `The ${groupText(response.hold)} in ${queue} ${tense} ${holdState(response.hold)}.`;
       },

@@ -3,24 +3,17 @@
 // Invariant: IDs, kinds, bodies, progress, errors and results are untrusted, and are only ever rendered as text.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { Poller, call, hasPermission } from "../api.js";
+import { openAction } from "../action.js";
+import { Poller, call, getQueue, hasPermission } from "../api.js";
 import { age, dateTime, duration, enumName, milliseconds, oneLine, plural, since, until } from "../format.js";
 import { navigate, routes } from "../navigation.js";
-import {
-  confirmAction,
-  dimmed,
-  errorMessage,
-  requestRender,
-  scrollContainer,
-  showError,
-  showSuccess,
-} from "../ui.js";
+import { dimmed, errorMessage, requestRender, scrollContainer, workerName } from "../ui.js";
 import { Actions } from "./actions.js";
 import { correctionButton } from "./correction.js";
 import { groupText, holdState } from "./hold.js";
 import { Body, earlierErrorList, preview, reasonText } from "./message.js";
 
-/** Shorter than STALE_AFTER in app.js, so that a job without news does not look like a lost connection. */
+/** Shorter than STALE_AFTER in api.js, so that a job without news does not look like a lost connection. */
 const WAIT = "4s";
 /** The pause between two calls, in milliseconds. It bounds the calls for a job that reports often. */
 const PAUSE = 250;
@@ -89,8 +82,11 @@ export class JobView {
   #status = null;
   #body = null;
   #result = null;
-  /** The `queue` and `sequence` of the dead letter, if there is one. */
+  /** The `queue` and `sequence` of the dead letter, if there is one that the token may retry. */
   #deadLetter = null;
+  #mayCancel = false;
+  /** The name of the worker that runs the job, if the token may see it. */
+  #worker = "";
   #pause = PAUSE;
   #error = null;
   #poller = null;
@@ -125,23 +121,27 @@ export class JobView {
     return {
       Escape: { description: "back to the queue's jobs", run: back },
       ...(this.#canCancel && { c: { description: "cancel the job", run: () => this.#cancel() } }),
-      ...(this.#canRetry && { r: { description: "retry the job", run: () => this.#retry() } }),
+      ...(this.#canRetry && {
+        r: { description: "retry the job", run: () => this.#actions.run("retry", this.#selection) },
+      }),
     };
   }
 
   get #canCancel() {
-    if (!hasPermission("PUBLISH", this.name)) return false;
-    return Boolean(this.#status) && !stateOf(this.#status).isFinal && !this.#status.cancelRequested;
+    const status = this.#status;
+    return Boolean(status) && this.#mayCancel && !stateOf(status).isFinal && !status.cancelRequested;
   }
 
   get #canRetry() {
-    if (!this.#status || !this.#deadLetter) return false;
-    return [this.name, this.#deadLetter.queue].every((queue) => hasPermission("MANAGE", queue));
+    return Boolean(this.#status && this.#deadLetter);
   }
 
-  #retry() {
-    const { queue, sequence } = this.#deadLetter;
-    return new Actions(queue, () => this.#poller.refresh()).retry({ sequences: [sequence] });
+  get #actions() {
+    return new Actions(this.#deadLetter.queue, () => this.#poller.refresh());
+  }
+
+  get #selection() {
+    return { sequences: [this.#deadLetter.sequence] };
   }
 
   #editButton() {
@@ -153,14 +153,16 @@ export class JobView {
   async #read(signal) {
     const get = (more) => call("QueueService/GetMessage", { queue: this.name, id: this.id, ...more }, signal);
     const known = this.#status;
+    if (!known) await getQueue(this.name, signal);
     let response = known && (await get({ wait: WAIT, version: known.version }));
     // A body can be large and never changes, so it is read once for each message that takes the ID.
     if (!known || response.status.sequence !== known.sequence) {
       response = await get({ includeMessage: true });
       this.#body = response.message ? new Body(response.message.body) : null;
     }
-    const { status, retryAfter, deadLetterQueue, deadLetterSequence } = response;
-    this.#deadLetter = deadLetterQueue ? { queue: deadLetterQueue, sequence: deadLetterSequence } : null;
+    const { status, retryAfter, deadLetterQueue, deadLetterSequence, mayRedrive } = response;
+    [this.#mayCancel, this.#worker] = [Boolean(response.mayCancel), response.consumerName ?? ""];
+    this.#deadLetter = mayRedrive ? { queue: deadLetterQueue, sequence: deadLetterSequence } : null;
     // The same result keeps the format that the user has chosen.
     if (!this.#status || status.result !== this.#status.result) {
       this.#result = status.result ? new Body(status.result, "Result") : null;
@@ -172,17 +174,26 @@ export class JobView {
     requestRender();
   }
 
-  async #cancel() {
+  #cancel() {
+    const request = { queue: this.name, id: this.id, sequence: this.#status.sequence };
     const text = "A waiting job is removed for good. A running one is asked to stop, and is not retried.";
-    const title = html`Cancel <bdi>${oneLine(this.id)}</bdi>?`;
-    if (!(await confirmAction(title, text, "Cancel the job", "Keep it"))) return;
-    try {
-      const { result } = await call("QueueService/CancelMessage", { queue: this.name, id: this.id });
-      showSuccess(CANCEL_RESULTS[result] ?? "The server has taken the request.");
-    } catch (error) {
-      showError("Cancelling the job failed", error);
-    }
-    this.#poller.refresh();
+    return openAction({
+      title: `Cancel ${oneLine(this.id)}?`,
+      fields: html`<p>${text}</p>`,
+      verb: "Cancel the job",
+      decline: "Keep it",
+      tone: "danger",
+      changed: () => this.#poller.refresh(),
+      async submit({ send }) {
+        const { result, status } = await send("QueueService/CancelMessage", request);
+        if (result === "CANCEL_RESULT_TOO_LATE" && status.sequence !== request.sequence) {
+          throw new Error(
+            "Nothing was cancelled: this ID now belongs to a newer job. Look at that job first.",
+          );
+        }
+        return CANCEL_RESULTS[result] ?? "The server has taken the request.";
+      },
+    });
   }
 
   template() {
@@ -207,7 +218,7 @@ export class JobView {
   }
 
   #story(status) {
-    const { progress, lastError, resultDropped } = status;
+    const { progress, lastError, unhandled, resultDropped } = status;
     const hasFailed = ["retrying", "dead"].includes(stateName(status));
     return html`<section class="job" aria-label="Job">
       <div class="headline">
@@ -217,13 +228,14 @@ export class JobView {
             ? html`<a class="button" href=${routes.queue(this.name, "failures")}>See the failures</a>`
             : nothing
         }
-        ${this.#canRetry ? html`<button type="button" @click=${() => this.#retry()}>Retry</button>` : nothing}
+        ${this.#canRetry ? this.#actions.button("Retry", "retry", this.#selection) : nothing}
         ${this.#editButton()}
         ${this.#canCancel ? html`<button type="button" @click=${() => this.#cancel()}>Cancel</button>` : nothing}
       </div>
       ${status.pause ? this.#pauseBanner(status.pause) : nothing}
-      ${progress ? textBlock("Progress", preview(progress, Infinity)) : nothing} ${facts(status)}
-      ${this.#body?.template(2)} ${lastError ? textBlock("Last error", reasonText(lastError)) : nothing}
+      ${progress ? textBlock("Progress", preview(progress, Infinity)) : nothing}
+      ${facts(status, this.#worker)} ${this.#body?.template(2)}
+      ${lastError ? textBlock(unhandled ? "Waits for another worker" : "Last error", reasonText(lastError)) : nothing}
       ${earlierErrorList(status, 2)} ${this.#result?.template(2)}
       ${
         resultDropped
@@ -249,11 +261,12 @@ const textBlock = (name, text) =>
   html`<h2>${name}</h2>
     <pre class="trace" tabindex="0" aria-label=${name}>${text}</pre>`;
 
-function facts(status) {
+function facts(status, worker) {
   const { kind, publishedAt, readyAt, startedAt, finishedAt, attempts = 0, sequence } = status;
   const past = (at) => at && html`${dateTime(at)} ${dimmed(`${age(since(at))} ago`)}`;
   const rows = [
     ["kind", kind && html`<bdi class="kind">${oneLine(kind)}</bdi>`],
+    ["worker", worker && workerName(worker)],
     ["published", past(publishedAt)],
     ["due", readyAt && html`${dateTime(readyAt)} ${dimmed(dueIn(readyAt))}`],
     ["started", past(startedAt)],

@@ -4,6 +4,7 @@ import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
 import { age, dateTime, oneLine, plural, since } from "../format.js";
 import { navigate, routes } from "../navigation.js";
+import { withoutWrapping } from "../notation.js";
 import { errorMessage, requestRender, table } from "../ui.js";
 import { filterFields, isChange } from "./filter.js";
 import { runTime, stateBadge } from "./job.js";
@@ -92,9 +93,14 @@ export class Jobs {
     requestRender();
   }
 
-  #find(event) {
+  /** An ID may really have spaces or quotes around it, so the text as typed comes first. */
+  async #find(event) {
     event.preventDefault();
-    navigate(routes.job(this.#queue, new FormData(event.target).get("id")));
+    const typed = new FormData(event.target).get("id");
+    const bare = withoutWrapping(typed) || typed;
+    const exists = (id) => call("QueueService/GetMessage", { queue: this.#queue, id }).catch(() => null);
+    const id = bare === typed || (await exists(typed)) ? typed : bare;
+    if (event.target.isConnected) navigate(routes.job(this.#queue, id));
   }
 
   template() {

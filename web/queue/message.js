@@ -137,8 +137,7 @@ export class MessageDetails {
 
   #buttons(actions, editButton) {
     const one = { sequences: [this.sequence] };
-    const button = (name, action) =>
-      html`<button type="button" @click=${() => actions[action](one)}>${name}</button>`;
+    const button = (label, action) => actions.button(label, action, one);
     return html`<div class="actions">
       ${canRetry(this.#peeked) ? button("Retry", "retry") : nothing} ${editButton}
       ${PROMOTABLE_STATES.includes(this.#peeked.state) ? button("Promote", "promote") : nothing}

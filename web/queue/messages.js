@@ -1,12 +1,14 @@
 // The messages tab of a queue: browse, filter and select messages, and retry, promote or delete them.
 //
 // Invariant: the list holds only messages that were read with the current filter, which bulk actions use.
+// A tick stays until the user removes it, so a button for ticked messages never turns into one for all messages.
 
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
-import { age, count, oneLine, parseAttributes, since } from "../format.js";
-import { afterRender, errorMessage, requestRender, showError } from "../ui.js";
+import { age, count, oneLine, since } from "../format.js";
+import { parseAttributes } from "../notation.js";
+import { afterRender, dropStaleClick, errorMessage, requestRender } from "../ui.js";
 import { Actions, hasFilter } from "./actions.js";
 import { correctionButton } from "./correction.js";
 import { NO_FILTER, filterFields, isChange } from "./filter.js";
@@ -34,12 +36,14 @@ export class Messages {
   readAt = 0;
   #queue;
   #state = "";
-  #text = "";
+  /** One `name=value` for each field of the attribute filter. */
+  #attributeTexts = [];
   #attributes = {};
+  #isDeadLetterQueue;
   #jobFilter = NO_FILTER;
   #loadTime = 0;
-  /** Whether the filter text is valid. If not, the bulk action buttons are hidden. */
-  #isFilterValid = true;
+  /** Why the attribute filter is invalid. Nothing is listed meanwhile. */
+  #filterError = "";
   #list = [];
   #nextPageToken = "";
   #selected = new Set();
@@ -50,8 +54,9 @@ export class Messages {
   #actions;
 
   /** `changed` is called after an action has changed messages. */
-  constructor(queue, changed) {
+  constructor({ name: queue, isDeadLetterQueue }, changed) {
     this.#queue = queue;
+    this.#isDeadLetterQueue = isDeadLetterQueue;
     this.#changed = () => (this.refresh(), changed());
     this.#actions = new Actions(queue, () => {
       this.#selected.clear();
@@ -90,9 +95,14 @@ export class Messages {
         description: "select the message",
         run: () => this.#details && this.#toggle(this.#details.sequence),
       },
-      r: key("retry dead letters", (selection) => this.hasDeadLetters && this.#actions.retry(selection)),
-      f: key("promote scheduled and retrying messages", (selection) => this.#actions.promote(selection)),
-      Delete: key("delete messages", (selection) => this.#actions.delete(selection)),
+      r: key(
+        "retry dead letters",
+        (selection) => this.hasDeadLetters && this.#actions.run("retry", selection),
+      ),
+      f: key("promote scheduled and retrying messages", (selection) =>
+        this.#actions.run("promote", selection),
+      ),
+      Delete: key("delete messages", (selection) => this.#actions.run("delete", selection)),
     };
   }
 
@@ -110,14 +120,22 @@ export class Messages {
     const hasAttributes = Object.keys(this.#attributes).length > 0;
     return {
       ...this.#jobFilter,
-      ...(this.#state && { state: this.#state }),
+      ...this.#stateFilter,
       ...(hasAttributes && { attributes: this.#attributes }),
     };
   }
 
+  /** The list calls a dead letter dead, although it is ready for a consumer of the dead-letter queue. */
+  get #stateFilter() {
+    const state = this.#state;
+    if (this.#isDeadLetterQueue && state === "MESSAGE_STATE_DEAD") return { deadLetter: true };
+    if (this.#isDeadLetterQueue && state === "MESSAGE_STATE_READY") return { state, deadLetter: false };
+    return state ? { state } : {};
+  }
+
   /** What the buttons above the list act on. */
   get #selection() {
-    return this.#selected.size ? { sequences: [...this.#selected] } : { filter: this.#filter };
+    return { filter: this.#filter, sequences: this.#selected.size ? [...this.#selected] : undefined };
   }
 
   /** Whether the list contains dead letters. */
@@ -136,12 +154,11 @@ export class Messages {
   }
 
   async #read(signal) {
+    if (this.#filterError) return;
     const from = performance.now();
     const page = await this.#page("", signal);
     [this.#list, this.#nextPageToken] = [page.messages, page.nextPageToken];
     this.#loadTime = performance.now() - from;
-    const listed = new Set(this.#list.map((message) => message.sequence));
-    this.#selected.forEach((sequence) => listed.has(sequence) || this.#selected.delete(sequence));
     this.readAt = Date.now();
     this.#error = "";
     const open = this.#list.find((message) => message.sequence === this.#details?.sequence);
@@ -171,7 +188,7 @@ export class Messages {
       if (filter !== JSON.stringify(this.#filter) || pageToken !== this.#nextPageToken) return;
       [this.#list, this.#nextPageToken] = [[...this.#list, ...page.messages], page.nextPageToken];
     } catch (error) {
-      showError("Loading more messages failed", error);
+      this.#error = error.message;
     }
     requestRender();
   }
@@ -195,22 +212,29 @@ export class Messages {
     requestRender();
   }
 
+  get #areAllSelected() {
+    return this.#list.every(({ sequence }) => this.#selected.has(sequence));
+  }
+
   #toggleAll() {
-    const isAll = this.#selected.size === this.#list.length;
-    this.#selected = new Set(isAll ? [] : this.#list.map((message) => message.sequence));
+    this.#selected = new Set(this.#areAllSelected ? [] : this.#list.map((message) => message.sequence));
     requestRender();
   }
 
-  #filterBy({ state = this.#state, text = this.#text }) {
-    if (state === this.#state && text === this.#text) return undefined;
-    [this.#state, this.#text] = [state, text];
+  #filterByState(state) {
+    this.#state = state;
+    this.#restart();
+  }
+
+  #filterByAttribute(index, text) {
+    if (text === (this.#attributeTexts[index] ?? "")) return;
+    dropStaleClick();
+    this.#attributeTexts[index] = text;
+    while (this.#attributeTexts.at(-1) === "") this.#attributeTexts.pop();
     try {
-      this.#attributes = parseAttributes(text);
-      this.#isFilterValid = true;
+      [this.#attributes, this.#filterError] = [parseAttributes(this.#attributeTexts.join("\n")), ""];
     } catch (error) {
-      this.#isFilterValid = false;
-      this.#error = error.message;
-      return requestRender();
+      this.#filterError = error.message;
     }
     this.#restart();
   }
@@ -223,7 +247,7 @@ export class Messages {
 
   /** Drops what was read with the previous filter. */
   #restart() {
-    this.#list = [];
+    [this.#list, this.#nextPageToken] = [[], ""];
     this.#details = null;
     this.readAt = 0;
     this.#error = "";
@@ -247,28 +271,20 @@ export class Messages {
         <select
           aria-label="State"
           .value=${this.#state}
-          @change=${(event) => this.#filterBy({ state: event.target.value })}
+          @change=${(event) => this.#filterByState(event.target.value)}
         >
           <option value="">every state</option>
           ${STATES.map(option)}
         </select>
         ${filterFields(this.#jobFilter, (change) => this.#filterJobsBy(change))}
-        <input
-          type="search"
-          name="attributes"
-          aria-label="Filter by attributes"
-          placeholder="Attributes: name=value, …"
-          spellcheck="false"
-          .value=${this.#text}
-          @change=${(event) => this.#filterBy({ text: event.target.value })}
-        />
-        ${hasPermission("MANAGE", this.#queue) && this.#isFilterValid ? this.#buttons(stats) : nothing}
+        ${[...this.#attributeTexts, ""].map((text, index) => this.#attributeField(text, index))}
+        ${hasPermission("MANAGE", this.#queue) ? this.#buttons(stats) : nothing}
         <span class="gap"></span>
         <button type="button" @click=${() => this.refresh()}>
           Reload${this.#autoReloads || !this.readAt ? nothing : ` (${age(Date.now() - this.readAt)} old)`}
         </button>
       </div>
-      ${errorMessage(this.#error)}
+      ${errorMessage(this.#filterError || this.#error)}
       <div class="split">
         <div class="list">${this.#table()}</div>
         ${details ? html`<section class="details" aria-label="Message">${details}</section>` : nothing}
@@ -276,8 +292,22 @@ export class Messages {
     `;
   }
 
+  /** Each field has one attribute, because a value may contain commas. */
+  #attributeField(text, index) {
+    return html`<input
+      type="search"
+      name="attributes"
+      aria-label=${index ? "Another attribute" : "Filter by attributes"}
+      placeholder=${index ? "And another attribute" : "Attribute: name=value"}
+      spellcheck="false"
+      autocapitalize="off"
+      .value=${text}
+      @change=${({ target }) => this.#filterByAttribute(index, target.value)}
+    />`;
+  }
+
   #buttons(stats) {
-    if (!this.#list.length) return nothing;
+    if (!this.#list.length && !this.#selected.size) return nothing;
     const which = this.#selected.size
       ? `${count(this.#selected.size)} selected`
       : hasFilter(this.#filter)
@@ -288,15 +318,18 @@ export class Messages {
       stats.scheduled + stats.retrying > 0 && ["Promote", "promote"],
       this.#canDelete && ["Delete", "delete"],
     ].filter(Boolean);
-    return buttons.map(
-      ([verb, action]) =>
-        html`<button type="button" @click=${() => this.#actions[action](this.#selection)}>
-          ${verb} ${which}
-        </button>`,
-    );
+    const listed = new Set(this.#list.map(({ sequence }) => sequence));
+    const unlisted = [...this.#selected].filter((sequence) => !listed.has(sequence)).length;
+    const clear = () => (this.#selected.clear(), requestRender());
+    return html`
+      ${buttons.map(([verb, action]) => this.#actions.button(`${verb} ${which}`, action, this.#selection))}
+      ${this.#selected.size ? html`<button type="button" @click=${clear}>Clear the selection</button>` : nothing}
+      ${unlisted ? html`<span class="warning">${count(unlisted)} no longer in this list</span>` : nothing}
+    `;
   }
 
   #table() {
+    if (this.#filterError) return nothing;
     if (!this.#list.length) {
       if (!this.readAt) return html`<p class="empty">Loading…</p>`;
       return this.#error
@@ -325,7 +358,7 @@ export class Messages {
                     <input
                       type="checkbox"
                       aria-label="Select all"
-                      .checked=${this.#selected.size === this.#list.length}
+                      .checked=${this.#areAllSelected}
                       @change=${() => this.#toggleAll()}
                     />
                   </th>`

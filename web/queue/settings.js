@@ -3,47 +3,45 @@
 // Each setting has a value type with three functions: `display` for the table, `toInput` for the form, and
 // `parse` for the API. An empty input means the default. A type with `labels` has one input for each, and
 // its `toInput` returns a list.
+//
+// Invariant: only the inputs that the user has changed are saved, and any further consequence needs a confirmation.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
+import { openAction } from "../action.js";
 import { call, hasPermission } from "../api.js";
-import { count, dateTime, duration, enumName, milliseconds, plural, size as formatSize } from "../format.js";
+import { count, dateTime, enumName, plural } from "../format.js";
 import { routes } from "../navigation.js";
-import { closeDialog, errorMessage, openDialog, requestRender, showSuccess, table } from "../ui.js";
+import {
+  durationText,
+  parseDuration,
+  parseInteger,
+  parseSize,
+  sizeText,
+  withoutWrapping,
+} from "../notation.js";
+import { table } from "../ui.js";
+import { reread } from "./lifecycle.js";
 
-const SECONDS = { ms: 0.001, s: 1, m: 60, min: 60, h: 3600, d: 86_400 };
-const PART = /(\d+(?:\.\d+)?)\s*(ms|min|[smhd])\s*/g;
+const text = {
+  display: (value) => value || "none",
+  toInput: (value = "") => value,
+  parse: (text) => text,
+  keepsSpaces: true,
+};
 
-/** Converts `"1h 30m"` to `"5400s"`. */
-export function parseDuration(text) {
-  if (!text) return undefined;
-  if (text.replace(PART, "") !== "")
-    throw new Error(`"${text}" is not a duration: use a form like 30s, 5m or 1h 30m`);
-  const sum = [...text.matchAll(PART)].reduce((sum, [, number, unit]) => sum + number * SECONDS[unit], 0);
-  return `${Number(sum.toFixed(3))}s`;
-}
-
-const displayDuration = (value) => duration(milliseconds(value));
-
-/** The display form, unless that would lose precision. */
-const durationInput = (value) =>
-  parseDuration(displayDuration(value)) === value ? displayDuration(value) : value;
-
-const text = { display: (value) => value || "none", toInput: (value = "") => value, parse: (text) => text };
+const queueName = { ...text, parse: withoutWrapping };
 
 const time = (none) => ({
-  display: (value) => (value ? displayDuration(value) : none),
-  toInput: (value) => (value ? durationInput(value) : ""),
+  display: (value) => (value ? durationText(value) : none),
+  toInput: (value) => (value ? durationText(value) : ""),
   parse: parseDuration,
-  hint: `Such as 30s, 5m or 1h 30m. Empty: ${none}.`,
+  hint: `Such as 30s, 1h 30m or 7days. Empty: ${none}.`,
 });
 
 const number = {
   display: (value) => (Number(value) ? count(value) : "no limit"),
   toInput: (value) => (Number(value) ? String(value) : ""),
-  parse(text) {
-    if (!/^\d*$/.test(text)) throw new Error(`"${text}" is not a whole number`);
-    return text || undefined;
-  },
+  parse: parseInteger,
   hint: "Empty: no limit.",
 };
 
@@ -54,9 +52,10 @@ const attempts = {
 };
 
 const size = {
-  ...number,
-  display: (value) => (Number(value) ? formatSize(value) : "no limit"),
-  hint: "In bytes. Empty: no limit.",
+  display: (value) => (Number(value) ? sizeText(value) : "no limit"),
+  toInput: (value) => (Number(value) ? sizeText(value) : ""),
+  parse: parseSize,
+  hint: "Such as 1000, 64kB or 16MiB. Empty: no limit.",
 };
 
 const flag = {
@@ -76,31 +75,32 @@ const choice = (prefix, ...choices) => ({
 const hasBackoff = (value) => parseFloat(value?.initial) > 0;
 
 const backoff = {
+  labels: ["First delay", "Multiplier", "Longest delay"],
   display(value) {
     if (!hasBackoff(value)) return "none";
-    const max = displayDuration(value.max);
+    const max = durationText(value.max);
     const growth = `, then ${value.multiplier} times longer each time, up to ${max}`;
-    return displayDuration(value.initial) + (value.multiplier > 1 ? growth : "");
+    return durationText(value.initial) + (value.multiplier > 1 ? growth : "");
   },
   toInput: (value) =>
     hasBackoff(value)
-      ? [displayDuration(value.initial), value.multiplier, displayDuration(value.max)].join(", ")
-      : "0s",
-  parse(text) {
-    if (!text) return undefined;
-    const [initial, multiplier, max] = text.split(",").map((part) => part.trim());
-    return {
-      initial: parseDuration(initial),
-      ...(multiplier && { multiplier: Number(multiplier) }),
-      ...(max && { max: parseDuration(max) }),
-    };
+      ? [durationText(value.initial), String(value.multiplier), durationText(value.max)]
+      : ["0 s", "", ""],
+  parse(initial, multiplier, max) {
+    if (!/^(\d+(\.\d{1,3})?)?$/.test(multiplier) || (multiplier && Number(multiplier) < 1)) {
+      throw new Error(
+        `"${multiplier}" is not a multiplier: give 1 to 1000 with at most three decimals, such as 1.5`,
+      );
+    }
+    if (!initial && !multiplier && !max) return undefined;
+    return { initial: parseDuration(initial), multiplier: Number(multiplier), max: parseDuration(max) };
   },
-  hint: "Initial delay, multiplier and maximum delay: 1s, 2, 10m. 0s: none. Empty: 1s, 2, 1h.",
+  hint: "A first delay of 0s means no backoff. The defaults for empty fields are 1s, 2 and 1h.",
 };
 
 /** `5/s`, `10/15min`. */
 const rateInput = ({ messages, period }) =>
-  `${messages}/${durationInput(period)
+  `${messages}/${durationText(period)
     .replace(/^1 (\w+)$/, "$1")
     .replaceAll(" ", "")}`;
 
@@ -108,7 +108,7 @@ export const rateLimit = {
   labels: ["Rate", "Burst"],
   display(value) {
     if (!value) return "no limit";
-    const period = displayDuration(value.period).replace(/^1 (\w+)$/, "$1");
+    const period = durationText(value.period).replace(/^1 (\w+)$/, "$1");
     return `${count(value.messages)} per ${period}${value.burst > 1 ? `, burst ${count(value.burst)}` : ""}`;
   },
   toInput: (value) => (value ? [rateInput(value), value.burst > 1 ? String(value.burst) : ""] : ["", ""]),
@@ -116,7 +116,11 @@ export const rateLimit = {
     if (!rate) return undefined;
     const [, messages, period] = /^(\d+)\s*\/\s*(\S.*)$/.exec(rate) ?? [];
     if (!messages) throw new Error(`"${rate}" is not a rate: use a form like 5/s, 100/m or 10/15m`);
-    return { messages, period: parseDuration(period.replace(/^(?=[a-z])/, "1")), burst: number.parse(burst) };
+    return {
+      messages,
+      period: parseDuration(period.replace(/^(?=[a-oq-z])/i, "1")),
+      burst: number.parse(burst),
+    };
   },
   hint: "A rate such as 5/s, 100/m or 10/15m; empty: no limit. The burst is how many may go at once; empty: 1.",
 };
@@ -125,12 +129,12 @@ const circuitBreaker = {
   labels: ["Failures in a row", "Longest time between probes", "Longest time open"],
   display: (value) =>
     value
-      ? `after ${plural(value.failures, "failure")}, probes at most ${displayDuration(value.maxProbeInterval)} ` +
-        `apart, for up to ${displayDuration(value.maxOpen)}`
+      ? `after ${plural(value.failures, "failure")}, probes at most ${durationText(value.maxProbeInterval)} ` +
+        `apart, for up to ${durationText(value.maxOpen)}`
       : "none",
   toInput: (value) =>
     value
-      ? [String(value.failures), durationInput(value.maxProbeInterval), durationInput(value.maxOpen)]
+      ? [String(value.failures), durationText(value.maxProbeInterval), durationText(value.maxOpen)]
       : ["", "", ""],
   parse: (failures, maxProbeInterval, maxOpen) =>
     failures
@@ -183,7 +187,7 @@ const SETTINGS = [
     circuitBreaker,
     "after a run of failures only probes are delivered, and they use no attempts",
   ],
-  ["deadLetterQueue", text, "where dead letters go; without one, to this queue's name plus .dead"],
+  ["deadLetterQueue", queueName, "where dead letters go; without one, to this queue's name plus .dead"],
   ["discardDeadLetters", flag, "dead letters are deleted instead of kept"],
   ["delay", time("none"), "how long after its publish every message becomes ready"],
   ["timeToLive", time("no limit"), "how long a message may wait for a consumer"],
@@ -204,7 +208,7 @@ const SETTINGS = [
 /** Converts a JSON name such as `leaseDuration` to the documented `lease_duration`. */
 const snakeCase = (field) => field.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
 
-/** `changed(queue)` receives the updated queue. */
+/** `changed` is called after each attempt to change a setting. */
 export function settingsTable(queue, changed) {
   const { name, settings, createdAt } = queue;
   const labels = Object.entries(queue.labels ?? {}).sort(([a], [b]) => (a < b ? -1 : 1));
@@ -245,50 +249,88 @@ export function settingsTable(queue, changed) {
   `;
 }
 
-function change({ name, settings }, field, kind, description, changed) {
-  let error = "";
-  const option = (name) => html`<option ?selected=${name === kind.toInput(settings[field])}>${name}</option>`;
-  const input = (value) => html`<input name="value" value=${value} spellcheck="false" autocomplete="off" />`;
-  const current = kind.toInput(settings[field]);
-  const fields = kind.labels
-    ? html`<p class="about">${description}</p>
-        ${kind.labels.map((label, index) => html`<label>${label} ${input(current[index])}</label>`)}`
-    : html`<label>
-        ${description}
-        ${
-          kind.choices
-            ? html`<select name="value">
-                ${kind.choices.map(option)}
-              </select>`
-            : input(current)
-        }
-      </label>`;
-
-  async function submit(event) {
-    event.preventDefault();
-    try {
-      const value = kind.parse(...new FormData(event.target).getAll("value").map((text) => text.trim()));
-      const request = { name, settings: { [field]: value }, updateMask: field };
-      const { queue } = await call("AdminService/UpdateQueue", request);
-      closeDialog();
-      showSuccess(`${snakeCase(field)} of ${name} is now ${kind.display(queue.settings[field])}.`);
-      changed(queue);
-    } catch (failure) {
-      error = failure.message;
-      requestRender();
+function change(queue, field, kind, description, changed) {
+  const { name } = queue;
+  const shown = [kind.toInput(queue.settings[field])].flat();
+  const input = (value, index) => {
+    if (kind.choices) {
+      const option = (choice) => html`<option ?selected=${choice === value}>${choice}</option>`;
+      return html`<select name="value0">
+        ${[...new Set([...kind.choices, value])].map(option)}
+      </select>`;
     }
+    // An input would drop the line breaks.
+    if (value.includes("\n")) return html`<textarea name="value0" rows="3" .value=${value}></textarea>`;
+    return html`<input
+      name=${`value${index}`}
+      value=${value}
+      spellcheck="false"
+      autocapitalize="off"
+      autocomplete="off"
+    />`;
+  };
+  const labels = kind.labels ?? [description];
+
+  async function submit({ send, ask, valueOf, isChanged }) {
+    if (!shown.some((_, index) => isChanged(`value${index}`)))
+      return `${snakeCase(field)} of ${name} is unchanged.`;
+    // Somebody else may have changed another part of the setting since the form opened.
+    const before = (await reread(queue)).settings;
+    const inputs = [kind.toInput(before[field])].flat().map((current, index) => {
+      const typed = valueOf(`value${index}`);
+      return isChanged(`value${index}`) ? (kind.keepsSpaces ? typed : typed.trim()) : current;
+    });
+    const request = { name, settings: { [field]: kind.parse(...inputs) }, updateMask: field };
+    const dryRun = await call("AdminService/UpdateQueue", { ...request, validateOnly: true });
+    const consequences = [
+      ...deletions(dryRun.sideEffects),
+      ...otherChanges(field, before, dryRun.queue.settings),
+    ];
+    if (dryRun.queue.settings.discardDeadLetters && !before.discardDeadLetters) {
+      consequences.push("deletes each message that fails for good from now on");
+    }
+    if (consequences.length) {
+      await ask(`This ${consequences.join(", and ")}.`, "Change anyway");
+      await reread(queue);
+    }
+    const { settings } = (await send("AdminService/UpdateQueue", request)).queue;
+    const others = otherChanges(field, before, settings).map((phrase) => ` This ${phrase}.`);
+    return `${snakeCase(field)} of ${name} is now ${kind.display(settings[field])}.${others.join("")}`;
   }
 
-  openDialog(
-    `${snakeCase(field)} of ${name}`,
-    () => html`
-      <form @submit=${submit}>
-        ${fields} ${kind.hint ? html`<p class="hint">${kind.hint}</p>` : nothing} ${errorMessage(error)}
-        <footer>
-          <button type="button" @click=${() => closeDialog()}>Cancel</button>
-          <button type="submit" class="primary">Change</button>
-        </footer>
-      </form>
+  return openAction({
+    title: `${snakeCase(field)} of ${name}`,
+    verb: "Change",
+    fields: html`
+      ${kind.labels ? html`<p class="about">${description}</p>` : nothing}
+      ${labels.map((label, index) => html`<label>${label} ${input(shown[index], index)}</label>`)}
+      ${kind.hint ? html`<p class="hint">${kind.hint}</p>` : nothing}
     `,
-  );
+    submit,
+    changed,
+  });
+}
+
+/** A phrase for each deletion in the server's `SideEffects`. */
+function deletions({ messages, excessMessages, outcomes, moreMessages, moreOutcomes } = {}) {
+  const deletes = (number, isPartial, noun) => {
+    if (!number) return isPartial && `may delete ${noun}s`;
+    return `deletes ${isPartial ? "at least " : ""}${plural(number, noun)}`;
+  };
+  return [
+    deletes(messages, moreMessages, "message"),
+    excessMessages &&
+      `leaves ${plural(excessMessages, "message")} above the limit, so each publish drops the oldest`,
+    deletes(outcomes, moreOutcomes, "outcome"),
+  ].filter(Boolean);
+}
+
+/** A phrase for each setting but `changedField` that differs, such as one whose default follows the ordering. */
+function otherChanges(changedField, before, after) {
+  return SETTINGS.flatMap(([field, kind]) => {
+    const [from, to] = [before, after].map((settings) => kind.display(settings[field]));
+    return field === changedField || from === to
+      ? []
+      : [`also changes ${snakeCase(field)} from ${from} to ${to}`];
+  });
 }

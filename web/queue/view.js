@@ -2,22 +2,20 @@
 // backlog, jobs, failures, workers, schedules and settings.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { Poller, call, hasPermission, stream } from "../api.js";
+import { actionButton, runAction } from "../action.js";
+import { Poller, call, getQueue, hasPermission, stream } from "../api.js";
 import { Chart } from "../chart.js";
 import { age, count, plural, rate, since, size, syncClock } from "../format.js";
-import { currentRoute, navigate, routes } from "../navigation.js";
+import { navigate, routes } from "../navigation.js";
 import { DEAD_SUFFIX, LIVE_STATES, deadLetterQueueName, depthOf } from "../queues/catalog.js";
 import { Schedules } from "../schedules/view.js";
 import {
   afterRender,
-  confirmAction,
   errorMessage,
   explanation,
   pushSample,
   requestRender,
   scrollContainer,
-  showError,
-  showSuccess,
   sparkline,
   withCode,
 } from "../ui.js";
@@ -25,6 +23,7 @@ import { Backlogs } from "./backlog.js";
 import { Consumers } from "./consumers.js";
 import { Failures } from "./failures.js";
 import { Jobs } from "./jobs.js";
+import { deleteQueue, pauseAction, purgeQueue } from "./lifecycle.js";
 import { lacksConsumer } from "./message.js";
 import { Messages } from "./messages.js";
 import { publish } from "./publish.js";
@@ -94,15 +93,34 @@ export class QueueView {
   #error = "";
   #pollers = [];
   #section = "";
-  #tabs;
+  /** The part of the URL that the open tab has seen. */
+  #shownRoute = "";
+  /** Empty until the queue, and with it the token's permissions, have been read. */
+  #tabs = {};
 
   constructor(name) {
     this.name = name;
     this.title = name;
     this.#chart = new Chart(name);
-    const changed = () => this.#pollers[1]?.refresh();
-    this.#tabs = {
-      "": new Messages(name, changed),
+  }
+
+  /** The tabs start afresh for a new queue of the same name, whose messages have the old ones' numbers. */
+  #setQueue(queue) {
+    const isSame = ["createdAt", "isDeadLetterQueue"].every(
+      (field) => queue?.[field] === this.#queue?.[field],
+    );
+    this.#queue = queue;
+    if (isSame) return;
+    this.#tabs[this.#section]?.close();
+    this.#tabs = queue ? this.#createTabs(queue) : {};
+    this.#tabs[this.#section]?.open();
+  }
+
+  #createTabs(queue) {
+    const { name } = queue;
+    const changed = () => this.#pollers[1].refresh();
+    return {
+      "": new Messages(queue, changed),
       backlog: new Backlogs(name, changed),
       jobs: new Jobs(name),
       failures: new Failures(name, changed),
@@ -112,7 +130,11 @@ export class QueueView {
   }
 
   open() {
-    const onError = (error) => ((this.#error = error.message), requestRender());
+    const onError = (error) => {
+      if (error.reason === "QUEUE_NOT_FOUND") this.#setQueue(null);
+      this.#error = error.message;
+      requestRender();
+    };
     this.#pollers = [
       new Poller(
         (signal) => this.#watchStats(signal),
@@ -126,7 +148,6 @@ export class QueueView {
       ),
     ];
     this.#chart.open();
-    this.#tabs[this.#section]?.open();
   }
 
   close() {
@@ -136,16 +157,17 @@ export class QueueView {
   }
 
   /** Switches to the tab that the URL names. */
-  set section(section) {
-    const next = Object.hasOwn(SECTIONS, section) ? section : "";
-    if (next === this.#section) return;
+  show(route) {
+    if (JSON.stringify(route) === this.#shownRoute) return;
+    this.#shownRoute = JSON.stringify(route);
+    const next = Object.hasOwn(SECTIONS, route.section) ? route.section : "";
     this.#tabs[this.#section]?.close();
     this.#section = next;
     this.#tabs[next]?.open();
   }
 
   keys() {
-    const manage = hasPermission("MANAGE", this.name);
+    const may = (permission) => this.#queue && hasPermission(permission, this.name);
     return {
       Escape: { description: "back to all queues", run: () => navigate(routes.queues) },
       ...Object.fromEntries(
@@ -154,10 +176,12 @@ export class QueueView {
           { description: `its ${name.toLowerCase()}`, run: () => navigate(routes.queue(this.name, section)) },
         ]),
       ),
-      ...(hasPermission("PUBLISH", this.name) && {
-        n: { description: "publish a new message", run: () => this.#publish() },
+      ...(may("PUBLISH") && {
+        n: { description: "publish a new message", run: () => publish(this.#queue, this.#refresh) },
       }),
-      ...(manage && { p: { description: "pause or resume", run: () => this.#pause() } }),
+      ...(may("MANAGE") && {
+        p: { description: "pause or resume", run: () => runAction(pauseAction(this.#queue, this.#refresh)) },
+      }),
       ...this.#tabs[this.#section]?.keys(),
     };
   }
@@ -178,23 +202,22 @@ export class QueueView {
   }
 
   async #read(signal) {
-    const { queue } = await call("AdminService/GetQueue", { name: this.name }, signal);
-    // A link to one group of failures should land on it.
-    if (!this.#queue && currentRoute().item) scrollToTabs();
-    this.#queue = queue;
+    const queue = await getQueue(this.name, signal);
+    this.#setQueue(queue);
     this.#setStats(queue.stats);
     this.#error = "";
     requestRender();
     // These are extras: the token may lack the permission, and the other queues need not exist.
-    const optional = (method, request) =>
-      call(method, request, signal).catch((error) => {
+    const optional = (response) =>
+      response.catch((error) => {
         if (signal.aborted) throw error;
         return null;
       });
-    const other = async (name) =>
-      (name && (await optional("AdminService/GetQueue", { name }))?.queue) || null;
+    const other = (name) => (name ? optional(getQueue(name, signal)) : null);
     const [explanation, deadLetterQueue, source] = await Promise.all([
-      optional("AdminService/ExplainDelivery", { queue: this.name }),
+      hasPermission("READ", this.name)
+        ? optional(call("AdminService/ExplainDelivery", { queue: this.name }, signal))
+        : null,
       other(deadLetterQueueName(queue)),
       other(this.name.endsWith(DEAD_SUFFIX) && this.name.slice(0, -DEAD_SUFFIX.length)),
     ]);
@@ -217,45 +240,10 @@ export class QueueView {
     this.readAt = Date.now();
   }
 
-  async #publish() {
-    if (this.#queue && (await publish(this.#queue))) this.#refresh();
-  }
-
-  async #pause() {
-    if (!this.#queue) return;
-    const paused = !this.#queue.settings.paused;
-    try {
-      const request = { name: this.name, settings: { paused }, updateMask: "paused" };
-      this.#queue = (await call("AdminService/UpdateQueue", request)).queue;
-      showSuccess(
-        paused
-          ? `${this.name} is paused: publishing continues, delivery stops.`
-          : `${this.name} delivers again.`,
-      );
-    } catch (error) {
-      showError(`Updating ${this.name} failed`, error);
-    }
-    this.#refresh();
-  }
-
-  async #purge() {
-    const { ready, scheduled, retrying, blocked, deadLetterPending } = this.#stats;
-    const number = ready + scheduled + retrying + blocked + deadLetterPending;
-    const text = `${plural(number, "message")} will be deleted permanently. Leased messages are kept.`;
-    if (!(await confirmAction(`Delete all messages of ${this.name}?`, text, "Delete all"))) return;
-    try {
-      const { purged = 0 } = await call("AdminService/PurgeQueue", { name: this.name });
-      showSuccess(`Deleted ${plural(purged, "message")}.`);
-    } catch (error) {
-      showError("Nothing was deleted", error);
-    }
-    this.#refresh();
-  }
-
-  #refresh() {
-    this.#pollers[1]?.refresh();
+  #refresh = () => {
+    this.#pollers[1].refresh();
     this.#tabs[this.#section]?.refresh?.();
-  }
+  };
 
   template() {
     const isPaused = this.#queue?.settings.paused;
@@ -279,10 +267,13 @@ export class QueueView {
   }
 
   #buttons(isPaused) {
-    const button = (name, run) => html`<button type="button" @click=${() => run.call(this)}>${name}</button>`;
+    const publishButton = html`<button type="button" @click=${() => publish(this.#queue, this.#refresh)}>
+      Publish a message
+    </button>`;
+    const pauseButton = actionButton(isPaused ? "Resume" : "Pause", pauseAction(this.#queue, this.#refresh));
     return html`
-      ${hasPermission("PUBLISH", this.name) ? button("Publish a message", this.#publish) : nothing}
-      ${hasPermission("MANAGE", this.name) ? button(isPaused ? "Resume" : "Pause", this.#pause) : nothing}
+      ${hasPermission("PUBLISH", this.name) ? publishButton : nothing}
+      ${hasPermission("MANAGE", this.name) ? pauseButton : nothing}
     `;
   }
 
@@ -392,15 +383,20 @@ export class QueueView {
   #tab() {
     if (this.#section !== "settings")
       return this.#tabs[this.#section].template(this.#stats, this.#queue.settings);
-    return html`${settingsTable(this.#queue, (queue) => ((this.#queue = queue), this.#refresh()))}
-    ${hasPermission("MANAGE", this.name) ? this.#purgeBar() : nothing}`;
+    return html`${settingsTable(this.#queue, this.#refresh)}
+    ${hasPermission("MANAGE", this.name) ? this.#deleteButtons() : nothing}`;
   }
 
-  #purgeBar() {
+  #deleteButtons() {
+    const button = (label, run) =>
+      html`<button type="button" class="danger" @click=${() => run(this.#queue, this.#refresh)}>
+        ${label}
+      </button>`;
     return html`<div class="bar">
-      <button type="button" class="danger" @click=${() => this.#purge()}>Delete all messages</button>
-      <span class="hint">Leased messages and the queue itself stay.</span>
-    </div>`;
+        ${button("Delete all messages", purgeQueue)}
+        <span class="hint">Leased messages and the queue itself stay.</span>
+      </div>
+      <div class="bar">${button("Delete this queue", deleteQueue)}</div>`;
   }
 
   #statistics() {

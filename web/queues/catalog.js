@@ -1,15 +1,17 @@
 // The cache of queues and their statistics behind the queue list.
 //
-// WatchStats reports live on the first 1,000 names only. The others are listed page by page, and only when
-// the user sorts, filters or scrolls to the end, because there may be 100,000.
+// WatchStats reports live on the first 1,000 names only. The others are listed page by page, and the
+// longer that takes, the more rarely it is repeated, because there may be 100,000.
 
-import { call, stream } from "../api.js";
+import { call, getQueue, hasPermission, stream } from "../api.js";
 import { syncClock } from "../format.js";
 import { pushSample } from "../ui.js";
 
 const PAGE_SIZE = 1000;
 /** Statistics count as live for this many milliseconds. */
 const LIVE_FOR = 5000;
+/** The least time between two counts of a shared dead-letter queue, in milliseconds. */
+const RECOUNT_AFTER = 5000;
 
 /** A queue without a `dead_letter_queue` gets one with this suffix when it first needs it. */
 export const DEAD_SUFFIX = ".dead";
@@ -42,7 +44,7 @@ export function isShared(queue, queues) {
 }
 
 export class Catalog {
-  /** By name: `{ name, settings, stats, oldest, published, acked, samples, readAt, listedIn }`. */
+  /** By name: `{ name, settings, stats, oldest, published, acked, samples, readAt, listedIn, sources }`. */
   queues = new Map();
   /** Whether there are more queues than the live report has. */
   isTruncated = false;
@@ -61,8 +63,8 @@ export class Catalog {
     }
   }
 
-  /** Lists the queues with this prefix, page by page while `wantsMore()` holds. */
-  async list(prefix, wantsMore, signal, onUpdate) {
+  /** Lists the queues with this prefix. */
+  async list(prefix, signal, onUpdate) {
     const listingId = ++this.#listingId;
     let pageToken = "";
     do {
@@ -75,21 +77,38 @@ export class Catalog {
       }
       pageToken = page.nextPageToken ?? "";
       onUpdate();
-    } while (pageToken && wantsMore());
-    if (!prefix) this.isComplete = !pageToken;
-    if (pageToken) return;
+    } while (pageToken);
+    if (!prefix) this.isComplete = true;
     for (const [name, queue] of this.queues) {
       if (name.startsWith(prefix) && queue.listedIn !== listingId) this.queues.delete(name);
     }
     onUpdate();
   }
 
+  /** Finds out whose dead letters each shared dead-letter queue holds, if its depth has changed. */
+  async countSources(signal, onUpdate) {
+    for (const queue of this.queues.values()) {
+      const depth = depthOf(queue);
+      if (!isShared(queue, this.queues) || !depth) queue.sources = null;
+      else if (depth !== queue.sources?.depth && Date.now() > (queue.sources?.keepUntil ?? 0)) {
+        const from = Date.now();
+        const counts = await deadLettersBySource(queue.name, signal);
+        queue.sources = {
+          counts,
+          depth,
+          keepUntil: Date.now() + Math.max(RECOUNT_AFTER, 20 * (Date.now() - from)),
+        };
+        onUpdate();
+      }
+    }
+  }
+
   /** Stores a queue from ListQueues. */
   store({ name, settings, stats }) {
     const queue = this.#entry(name);
     queue.settings = settings;
-    // The live report's statistics are newer.
-    if (Date.now() - queue.readAt > LIVE_FOR) setStats(queue, stats);
+    // The live report is newer.
+    if (Date.now() - queue.readAt > LIVE_FOR) setStats(queue, stats, settings.paused);
     return queue;
   }
 
@@ -104,8 +123,8 @@ export class Catalog {
     )
       return;
     queue.requestedAt = Date.now();
-    const { queue: response } = await call("AdminService/GetQueue", { name }, signal);
-    setStats(queue, response.stats);
+    const response = await getQueue(name, signal);
+    setStats(queue, response.stats, response.settings.paused);
     queue.oldest = response.stats?.oldestPublishedAt ?? null;
     queue.settings = response.settings;
   }
@@ -116,7 +135,7 @@ export class Catalog {
     if (!prefix) this.isTruncated = truncated;
     for (const report of queues) {
       const queue = this.#entry(report.queue);
-      setStats(queue, report.stats);
+      setStats(queue, report.stats, report.paused);
       queue.readAt = this.readAt;
       queue.published = report.publishedPerSecond ?? 0;
       queue.acked = report.ackedPerSecond ?? 0;
@@ -146,7 +165,27 @@ export class Catalog {
   }
 }
 
-function setStats(queue, stats = {}) {
+/** Empty if the token may not read the queue, or the queue is gone. */
+async function deadLettersBySource(queue, signal) {
+  const counts = new Map();
+  try {
+    await getQueue(queue, signal);
+    if (!hasPermission("READ", queue)) return counts;
+    let pageToken = "";
+    do {
+      const page = await call("AdminService/CountMessages", { queue, pageToken }, signal);
+      for (const [source, number] of Object.entries(page.deadLettersBySource ?? {})) {
+        counts.set(source, (counts.get(source) ?? 0) + Number(number));
+      }
+      pageToken = page.nextPageToken ?? "";
+    } while (pageToken);
+  } catch (error) {
+    if (error.code !== "not_found") throw error;
+  }
+  return counts;
+}
+
+function setStats(queue, stats = {}, isPaused = false) {
   const number = (name) => Number(stats[name] ?? 0);
   const before = queue.stats.ready;
   queue.stats = {
@@ -158,6 +197,7 @@ function setStats(queue, stats = {}) {
     deadLetterPending: number("deadLetterPending"),
     bytes: number("bytes"),
     consumers: number("consumers"),
+    isPaused,
     pausedGroups: number("pausedGroups"),
     isCircuitOpen: ["CIRCUIT_STATE_OPEN", "CIRCUIT_STATE_HALF_OPEN"].includes(stats.circuitState),
   };

@@ -3,10 +3,11 @@
 // A queue such as `mails.dead` has no row of its own: its messages are the dead letters in the row of `mails`.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { Poller, hasPermission } from "../api.js";
+import { Poller, managesAny, readsAny } from "../api.js";
 import { Chart } from "../chart.js";
 import { age, count, plural, rate, since } from "../format.js";
 import { navigate, routes } from "../navigation.js";
+import { createQueue } from "../queue/lifecycle.js";
 import {
   afterRender,
   dimmed,
@@ -47,30 +48,37 @@ const lacksConsumer = (queue, queues) =>
   queue.stats.ready > 0 && queue.stats.consumers === 0 && !isDeadLetterQueue(queue, queues);
 
 /** Whether the queue, or any of its kinds or keys, is paused. */
-const isPaused = (queue) => Boolean(queue.settings?.paused || queue.stats.pausedGroups);
+const isPaused = (queue) => Boolean(queue.stats.isPaused || queue.stats.pausedGroups);
 
 const isCircuitOpen = (queue) => Boolean(queue.stats.isCircuitOpen);
 
 const link = ({ name, settings }) =>
-  html`<a data-open href=${routes.queue(name)} title=${settings?.description || nothing}>${name}</a>`;
+  html`<a
+    data-open
+    href=${routes.queue(name)}
+    title=${[name, settings?.description].filter(Boolean).join("\n")}
+    >${name}</a
+  >`;
 
 function badges(queue, queues) {
   const failing = isFailing(queue, queues) ? html`<span class="badge failing">failing</span>` : nothing;
   return [
     isPaused(queue)
-      ? html`<span class="badge">${queue.settings?.paused ? "paused" : "partly paused"}</span>`
+      ? html`<span class="badge">${queue.stats.isPaused ? "paused" : "partly paused"}</span>`
       : nothing,
     isCircuitOpen(queue) ? html`<span class="badge open">circuit open</span>` : failing,
   ];
 }
 
-/** A queue's dead letters: those in a dead-letter queue of its own, plus those waiting to be moved. */
+/** A queue's dead letters: its part of its dead-letter queue, plus those waiting to be moved. */
 function ownDeadLetters(queue, queues) {
   const target = deadLetterQueueOf(queue, queues);
-  return (queue.stats.deadLetterPending ?? 0) + (target && !isShared(target, queues) ? depthOf(target) : 0);
+  const moved =
+    target && isShared(target, queues) ? (target.sources?.counts.get(queue.name) ?? 0) : depthOf(target);
+  return (queue.stats.deadLetterPending ?? 0) + moved;
 }
 
-/** The messages of a shared dead-letter queue count for that queue, because they may come from any source. */
+/** A shared dead-letter queue has a row of its own, which shows the sum of its sources' dead letters. */
 const deadLetters = (queue, queues) =>
   ownDeadLetters(queue, queues) + (isShared(queue, queues) ? depthOf(queue) : 0);
 
@@ -107,8 +115,8 @@ const columns = (queues) => ({
       const target = deadLetterQueueOf(queue, queues);
       if (!number) return zero(0);
       if (!target) return count(number);
-      const isFolded = foldedInto(target, queues) && hasPermission("READ", queue.name);
-      const href = isFolded ? routes.queue(queue.name, "failures") : routes.queue(target.name);
+      const isPart = (foldedInto(target, queues) || isShared(target, queues)) && readsAny();
+      const href = isPart ? routes.queue(queue.name, "failures") : routes.queue(target.name);
       return html`<a class="dead" href=${href} title=${`in ${target.name}`}>${count(number)}</a>`;
     },
   },
@@ -162,8 +170,6 @@ export class QueuesView {
   #scrollPosition = 0;
   /** The name of the queue that the user came back from. */
   #lastQueue = "";
-  /** Whether the user has scrolled to the last loaded queue. */
-  #isAtEnd = false;
 
   /** `before` is the previous view. */
   open(before) {
@@ -180,8 +186,12 @@ export class QueuesView {
       ),
       new Poller(
         (signal) => this.#list(signal, onUpdate),
-        // The live report has the statistics, so this only picks up changed settings.
-        () => Math.max(this.#needsAll ? 10_000 : 30_000, 20 * this.#loadTime),
+        () => Math.max(10_000, 20 * this.#loadTime),
+        onError,
+      ),
+      new Poller(
+        (signal) => this.#catalog.countSources(signal, onUpdate),
+        () => 1000,
         onError,
       ),
       new Poller(
@@ -218,15 +228,9 @@ export class QueuesView {
     return this.#catalog.isTruncated ? this.#text.trim() : "";
   }
 
-  /** The first page is enough until the user sorts, filters or scrolls to the end. */
-  get #needsAll() {
-    return this.#isAtEnd || this.#text !== "" || this.#kind !== "all" || this.#sort.column !== "name";
-  }
-
   async #list(signal, onUpdate) {
     const from = performance.now();
-    if (this.#prefix) await this.#catalog.list(this.#prefix, () => false, signal, onUpdate);
-    await this.#catalog.list("", () => this.#needsAll, signal, onUpdate);
+    await this.#catalog.list("", signal, onUpdate);
     this.#loadTime = performance.now() - from;
     this.#filterAndSort();
     requestRender();
@@ -238,10 +242,6 @@ export class QueuesView {
       const target = deadLetterQueueOf(queue, this.#catalog.queues);
       return target && foldedInto(target, this.#catalog.queues) ? [queue.name, target.name] : [queue.name];
     });
-    if (!this.#isAtEnd && !this.#catalog.isComplete && to === this.#shown.length && to > 0) {
-      this.#isAtEnd = true;
-      this.#pollers[1].refresh();
-    }
     const next = async () => {
       for (let name = names.pop(); name; name = names.pop()) {
         await this.#catalog.refresh(name, signal).catch((error) => {
@@ -267,10 +267,7 @@ export class QueuesView {
     [this.#text, this.#kind, this.#sort] = [text, kind, sort];
     this.#filterAndSort();
     if (hasChanged) scrollTo(0);
-    if (this.#catalog.isTruncated && hasChanged) {
-      if (hadPrefix !== this.#prefix) this.#pollers[0].refresh();
-      this.#pollers[1].refresh();
-    }
+    if (hadPrefix !== this.#prefix) this.#pollers[0].refresh();
     requestRender();
   }
 
@@ -299,9 +296,9 @@ export class QueuesView {
     this.#sortedAt = Date.now();
   }
 
-  /** Whether queues that the current filter needs are still loading. */
+  /** Whether queues beyond the live report are still loading. */
   get #isLoading() {
-    return this.#catalog.isTruncated && !this.#catalog.isComplete && this.#needsAll;
+    return this.#catalog.isTruncated && !this.#catalog.isComplete;
   }
 
   #sortBy(column) {
@@ -315,8 +312,11 @@ export class QueuesView {
   }
 
   template() {
-    const total = (kind) =>
-      count(this.#counts[kind] ?? 0) + (!this.#catalog.isComplete && kind === "all" ? "+" : "");
+    const total = (kind) => {
+      const number = this.#counts[kind] ?? 0;
+      if (this.#catalog.isComplete) return count(number);
+      return number ? `${count(number)}+` : "…";
+    };
     const all = Object.entries(this.#columns);
     const filters = Object.entries(FILTERS).filter(
       ([kind, { isRare }]) => !isRare || this.#counts[kind] || kind === this.#kind,
@@ -347,6 +347,14 @@ export class QueuesView {
               </button>`,
           )}
         </div>
+        <span class="gap"></span>
+        ${
+          managesAny()
+            ? html`<button type="button" @click=${() => createQueue(() => this.#pollers[1].refresh())}>
+                Create a queue
+              </button>`
+            : nothing
+        }
       </header>
       ${
         this.#isLoading
@@ -403,8 +411,6 @@ export class QueuesView {
     if (!this.#catalog.readAt || this.#isLoading) return html`<p class="empty">Loading…</p>`;
     if (this.#text || this.#kind !== "all")
       return html`<p class="empty">No queue matches. Escape shows all.</p>`;
-    return html`<p class="empty">
-      There are no queues yet. <code>bbq queue create jobs</code> creates one.
-    </p>`;
+    return html`<p class="empty">There are no queues that this token may see.</p>`;
   }
 }

@@ -3,12 +3,13 @@
 // The server lists only the schedules that the token may read.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
-import { call, hasPermission, managesAny, readsAny } from "../api.js";
+import { actionButton, openAction } from "../action.js";
+import { hasPermission, includesPermission, managesAny, readsAny } from "../api.js";
 import { age, count, dateTime, plural, since, until } from "../format.js";
 import { Listing } from "../listing.js";
 import { routes } from "../navigation.js";
-import { confirmAction, dimmed, scrollContainer, showError, showSuccess, table, withCode } from "../ui.js";
-import { createSchedule, editSchedule, wallClock } from "./form.js";
+import { dimmed, scrollContainer, table, withCode } from "../ui.js";
+import { createSchedule, editSchedule, isDeclared, reread, showSchedule, wallClock } from "./form.js";
 
 /** The schedules of one queue, or of all. Those with a problem come first. */
 export class Schedules extends Listing {
@@ -41,48 +42,55 @@ export class Schedules extends Listing {
     return this.mayManage ? { a: { description: "add a schedule", run: () => this.#create() } } : {};
   }
 
-  async #create() {
-    if (await createSchedule(this.#queue)) this.refresh();
+  #changed = () => this.refresh();
+
+  #create() {
+    return createSchedule(this.#queue, this.#changed);
   }
 
-  async #edit(schedule) {
-    if (await editSchedule(schedule)) this.refresh();
+  #runAction({ name, spec }) {
+    return {
+      key: `run schedule ${name}`,
+      title: `Run the schedule ${name}`,
+      changed: this.#changed,
+      async run({ send }) {
+        const { sequence, duplicate } = await send("AdminService/RunSchedule", { name });
+        if (duplicate) return `Nothing was published: the last run of ${name} is unfinished.`;
+        return `The schedule ${name} published message ${sequence} to ${spec.queue}.`;
+      },
+    };
   }
 
-  async #run({ name, spec }) {
-    try {
-      const { sequence, duplicate } = await call("AdminService/RunSchedule", { name });
-      showSuccess(
-        duplicate
-          ? `Nothing was published: the last run of ${name} is unfinished.`
-          : `The schedule ${name} published message ${sequence} to ${spec.queue}.`,
-      );
-    } catch (error) {
-      showError(`Running the schedule ${name} failed`, error);
-    }
-  }
-
-  async #pauseOrResume({ name, spec }) {
+  #pauseAction({ name, spec }) {
     const paused = !spec.paused;
-    try {
-      await call("AdminService/UpdateSchedule", { name, spec: { paused }, updateMask: "paused" });
-      showSuccess(paused ? `The schedule ${name} is paused.` : `The schedule ${name} runs again.`);
-    } catch (error) {
-      showError(`Updating the schedule ${name} failed`, error);
-    }
-    this.refresh();
+    return {
+      key: `pause schedule ${name}`,
+      title: `${paused ? "Pause" : "Resume"} the schedule ${name}`,
+      changed: this.#changed,
+      async run({ send }) {
+        await send("AdminService/UpdateSchedule", { name, spec: { paused }, updateMask: "paused" });
+        return paused ? `The schedule ${name} is paused.` : `The schedule ${name} runs again.`;
+      },
+    };
   }
 
-  async #delete({ name }) {
-    const text = "This can't be undone. The messages that it has published stay.";
-    if (!(await confirmAction(`Delete the schedule ${name}?`, text, "Delete"))) return;
-    try {
-      await call("AdminService/DeleteSchedule", { name });
-      showSuccess(`Deleted the schedule ${name}.`);
-    } catch (error) {
-      showError(`Deleting the schedule ${name} failed`, error);
-    }
-    this.refresh();
+  #delete(schedule) {
+    const { name, spec } = schedule;
+    const warning = isDeclared(spec)
+      ? "Code declares this schedule, so the next worker that starts creates it again. A pause would stay."
+      : "This can't be undone.";
+    return openAction({
+      title: `Delete the schedule ${name}?`,
+      fields: html`<p>${warning} The messages that it has published stay.</p>`,
+      verb: "Delete",
+      tone: "danger",
+      changed: this.#changed,
+      async submit({ send }) {
+        await reread(schedule);
+        await send("AdminService/DeleteSchedule", { name });
+        return `Deleted the schedule ${name}.`;
+      },
+    });
   }
 
   /** The filter and the button above the list. */
@@ -120,18 +128,16 @@ export class Schedules extends Listing {
   }
 
   #buttons(schedule) {
-    if (!hasPermission("MANAGE", schedule.spec.queue)) return nothing;
-    const button = (label, run) =>
-      html`<button
-        type="button"
-        aria-label=${`${label} ${schedule.name}`}
-        @click=${() => run.call(this, schedule)}
-      >
-        ${label}
-      </button>`;
-    return html`${button("Run now", this.#run)} ${button("Edit", this.#edit)}
-    ${button(schedule.spec.paused ? "Resume" : "Pause", this.#pauseOrResume)}
-    ${button("Delete", this.#delete)}`;
+    if (!includesPermission(schedule.permissions, "MANAGE")) return nothing;
+    const direct = (label, action) => actionButton(label, action, `${label} ${schedule.name}`);
+    const opening = (label, open) =>
+      html`<button type="button" aria-label=${`${label} ${schedule.name}`} @click=${open}>${label}</button>`;
+    return html`
+      ${direct("Run now", this.#runAction(schedule))}
+      ${opening("Edit", () => editSchedule(schedule, this.#changed))}
+      ${direct(schedule.spec.paused ? "Resume" : "Pause", this.#pauseAction(schedule))}
+      ${opening("Delete", () => this.#delete(schedule))}
+    `;
   }
 }
 
@@ -194,10 +200,12 @@ const COLUMNS = [
   {
     header: "schedule",
     class: "wraps",
-    cell: ({ name, spec, problem }) =>
-      html`${name}${jobLink(spec)}${
-        problem ? html` <span class="problem">${withCode(problem)}</span>` : nothing
-      }`,
+    cell: (schedule) => {
+      const { name, spec, problem } = schedule;
+      return html`<button type="button" title="See its message" @click=${() => showSchedule(schedule)}>
+          ${name}</button
+        >${jobLink(spec)}${problem ? html` <span class="problem">${withCode(problem)}</span>` : nothing}`;
+    },
   },
   {
     header: "queue",
