@@ -2,7 +2,7 @@
 
 import test from "node:test";
 import assert from "node:assert/strict";
-import { button, interceptChanges, open, row, waitForStatus } from "./browser.js";
+import { button, interceptChanges, open, row, viewOpened, waitForStatus } from "./browser.js";
 import { bodies, call, createQueue, fail, publish, receive, succeed } from "./server.js";
 
 const dialogOf = (page) => page.getByRole("dialog");
@@ -137,6 +137,32 @@ test("a request that the browser sends twice runs once, and its outcome is unkno
     await button(page, "Publish").click();
     await dialogOf(page).getByText("The change may have been made").waitFor();
     assert.deepEqual(await bodies("resent"), [""]);
+  });
+});
+
+test("the second half of a double click confirms no question that has opened under the pointer", async () => {
+  await createQueue("bounced");
+  await publish("bounced", "a");
+  await open("/queues/bounced/settings", async (page) => {
+    await button(page, "Delete all messages").click();
+    await dialogOf(page).getByText("1 message will be deleted").waitFor();
+    await button(page, "Delete all").hover();
+    await page.mouse.down({ clickCount: 2 });
+    await page.mouse.up({ clickCount: 2 });
+    await viewOpened(page);
+    assert.ok(await button(dialogOf(page), "Cancel").isVisible());
+    assert.deepEqual(await bodies("bounced"), ["a"]);
+  });
+});
+
+test("two taps, which count as single clicks, run a schedule once", async () => {
+  await createQueue("tapped");
+  await call("AdminService/CreateSchedule", { name: "tapped", spec: { queue: "tapped", cron: "@yearly" } });
+  await open("/queues/tapped/schedules", async (page) => {
+    await button(page, "Run now tapped").evaluate((button) => [button.click(), button.click()]);
+    await waitForStatus(page, "published message");
+    await viewOpened(page);
+    assert.deepEqual(await bodies("tapped"), [""]);
   });
 });
 
