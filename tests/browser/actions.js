@@ -213,7 +213,12 @@ export const CASES = {
     path: tab("/failures"),
     reach: through(["no mailbox", "Delete this message"], "Delete"),
   },
-  "promote the open message": { ...promote, setUp: withFailures(), path: tab(""), reach: direct("1", "Promote") },
+  "promote the open message": {
+    ...promote,
+    setUp: withFailures(),
+    path: tab(""),
+    reach: direct("1", "Promote"),
+  },
   "promote ticked messages": {
     ...promote,
     setUp: withFailures(),
@@ -284,7 +289,13 @@ export const CASES = {
     observe: async (queue) => (await holdsOf(queue)).map(({ pausedAt }) => Boolean(pausedAt)),
     once: [true],
   },
-  "resume a kind": { ...hold, setUp: withHold({ paused: true }), reach: ofHold("Resume"), observe: holdsOf, once: [] },
+  "resume a kind": {
+    ...hold,
+    setUp: withHold({ paused: true }),
+    reach: ofHold("Resume"),
+    observe: holdsOf,
+    once: [],
+  },
   "throttle a kind": {
     ...hold,
     setUp: withHold(),

@@ -118,7 +118,11 @@ test("a new multiplier leaves the delays as they are, even if somebody has chang
     const settings = { retryBackoff: { initial: "0.020s", max: "750s" } };
     await call("AdminService/UpdateQueue", { name, settings, updateMask: "retryBackoff" });
     await submit(page);
-    assert.deepEqual((await settingsOf(name)).retryBackoff, { initial: "0.020s", multiplier: 3, max: "750s" });
+    assert.deepEqual((await settingsOf(name)).retryBackoff, {
+      initial: "0.020s",
+      multiplier: 3,
+      max: "750s",
+    });
   });
 });
 
@@ -143,7 +147,8 @@ test("durations and sizes are read as the command line prints them, and doubtful
         },
         [name, texts],
       );
-    const check = async (name, cases) => assert.deepEqual(await parse(name, Object.keys(cases)), Object.values(cases));
+    const check = async (name, cases) =>
+      assert.deepEqual(await parse(name, Object.keys(cases)), Object.values(cases));
     await check("parseDuration", {
       "1year 1month 1day 1h 1m 1s 1ms": "34277677.001s",
       "1 hour, 30 minutes": "5400s",

@@ -66,7 +66,12 @@ test("a bulk deletion asks again if older messages have come to match", async ()
   await open("/queues/worsening/failures", async (page) => {
     await button(page, "Delete").click();
     await page.getByRole("dialog", { name: "Delete 1 failed message?" }).waitFor();
-    await call("QueueService/Nack", { queue: "worsening", receipts: [receipt], reason: "timeout", delay: "3600s" });
+    await call("QueueService/Nack", {
+      queue: "worsening",
+      receipts: [receipt],
+      reason: "timeout",
+      delay: "3600s",
+    });
     await button(dialogOf(page), "Delete").click();
     await dialogOf(page).getByText("By now, 2 messages match.").waitFor();
     assert.deepEqual(await bodies("worsening"), ["running", "failed"]);
@@ -75,7 +80,11 @@ test("a bulk deletion asks again if older messages have come to match", async ()
 
 test("a filter counts without Enter, and no button acts on the list from before it", async () => {
   await createQueue("hasty");
-  await fail("hasty", "timeout", ["mail", "sms"].map((kind) => ({ kind, body: kind })));
+  await fail(
+    "hasty",
+    "timeout",
+    ["mail", "sms"].map((kind) => ({ kind, body: kind })),
+  );
   await open("/queues/hasty/failures", async (page) => {
     const field = page.getByRole("searchbox", { name: "Exact kind" });
     await page.getByText("2 retrying").waitFor();

@@ -87,14 +87,21 @@ test("a pause shows with the live statistics", async () => {
   await open("/queues", async (page) => {
     await row(page, "halted", "0");
     await page.route(/(List|Get)Queues?$/, () => {});
-    await call("AdminService/UpdateQueue", { name: "halted", settings: { paused: true }, updateMask: "paused" });
+    await call("AdminService/UpdateQueue", {
+      name: "halted",
+      settings: { paused: true },
+      updateMask: "paused",
+    });
     await row(page, "halted paused", "0");
   });
 });
 
 test("a job that waits for another worker shows its reason, but not as an error", async () => {
   await createQueue("foreign");
-  await fail("foreign", "no handler", [{ body: "x", id: "fax" }], { action: "NACK_ACTION_SNOOZE", delay: "3600s" });
+  await fail("foreign", "no handler", [{ body: "x", id: "fax" }], {
+    action: "NACK_ACTION_SNOOZE",
+    delay: "3600s",
+  });
   await open("/queues/foreign/jobs/fax", async (page) => {
     await page.getByLabel("Waits for another worker").getByText("no handler").waitFor();
     assert.equal(await page.getByLabel("Last error").count(), 0);
@@ -111,7 +118,10 @@ test("long names push no column off a screen, and a phone's controls fit a finge
   const spec = { cron: "@yearly", timeZone: "America/Argentina/ComodRivadavia", queue };
   await call("AdminService/CreateSchedule", { name: queue, spec });
   await call("AdminService/CreateTopic", { name: `${LONG}-t` });
-  await call("AdminService/CreateBinding", { topic: `${LONG}-t`, binding: { queue, pattern: "p".repeat(200) } });
+  await call("AdminService/CreateBinding", {
+    topic: `${LONG}-t`,
+    binding: { queue, pattern: "p".repeat(200) },
+  });
   t.after(await subscribe(queue, "C".repeat(120)));
   const tabs = ["", "/backlog", "/jobs", "/failures", "/consumers", "/schedules", "/settings", `/jobs/${id}`];
   const paths = ["/queues", "/failures", "/workers", "/schedules", "/topics"];
@@ -119,7 +129,9 @@ test("long names push no column off a screen, and a phone's controls fit a finge
   const smallControls = (page) =>
     page.evaluate(() =>
       [...document.querySelectorAll("button, a.button, nav a, select, input:not([type=checkbox])")]
-        .filter((control) => control.checkVisibility() && Math.min(control.offsetWidth, control.offsetHeight) < 44)
+        .filter(
+          (control) => control.checkVisibility() && Math.min(control.offsetWidth, control.offsetHeight) < 44,
+        )
         .map((control) => control.outerHTML),
     );
   await open("/cluster", async (page) => {

@@ -14,7 +14,8 @@ const lineEndingOf = (text) => (text.includes("\r\n") ? "\r\n" : "\n");
  * @param {string | null} text Null for a body that is not UTF-8.
  * @returns {text is string}
  */
-export const isEditable = (text) => text !== null && !/[^\P{Cc}\t]/u.test(text.replaceAll(lineEndingOf(text), ""));
+export const isEditable = (text) =>
+  text !== null && !/[^\P{Cc}\t]/u.test(text.replaceAll(lineEndingOf(text), ""));
 
 /**
  * @param {string} text
@@ -23,7 +24,14 @@ export const isEditable = (text) => text !== null && !/[^\P{Cc}\t]/u.test(text.r
 export const bodyField = (text, rows) =>
   html`<label
     >Body
-    <textarea name="body" rows=${rows} spellcheck="false" autocapitalize="off" autocorrect="off" .value=${text}></textarea>
+    <textarea
+      name="body"
+      rows=${rows}
+      spellcheck="false"
+      autocapitalize="off"
+      autocorrect="off"
+      .value=${text}
+    ></textarea>
   </label>`;
 
 /**
@@ -51,4 +59,6 @@ export const attributesField = (attributes) =>
   </label>`;
 
 export const kindField = (kind = "") =>
-  html`<label>Kind <input name="kind" value=${kind} spellcheck="false" autocapitalize="off" placeholder="optional" /></label>`;
+  html`<label
+    >Kind <input name="kind" value=${kind} spellcheck="false" autocapitalize="off" placeholder="optional"
+  /></label>`;

@@ -21,11 +21,15 @@ import { depthOf } from "../queues/catalog.js";
 export async function reread({ name, createdAt }, signal) {
   const queue = await getQueue(name, signal);
   if (queue.createdAt === createdAt) return queue;
-  throw new Error(`Nothing was changed: ${name} has been deleted and created again. Look at the new queue first.`);
+  throw new Error(
+    `Nothing was changed: ${name} has been deleted and created again. Look at the new queue first.`,
+  );
 }
 
 const NEW_QUEUE_FIELDS = html`
-  <label>Name <input name="name" required spellcheck="false" autocapitalize="off" autocomplete="off" /></label>
+  <label
+    >Name <input name="name" required spellcheck="false" autocapitalize="off" autocomplete="off"
+  /></label>
   <label>Description <input name="description" autocomplete="off" placeholder="optional" /></label>
   <label>
     Order of delivery
@@ -97,8 +101,8 @@ export const purgeQueue = (queue, changed) =>
       if (!number) return { fields: html`<p>No message waits in this queue.</p>` };
       return {
         fields: html`<p>
-          ${plural(number, "message")} will be deleted permanently. So will any that arrive before you confirm. Leased
-          messages are kept.
+          ${plural(number, "message")} will be deleted permanently. So will any that arrive before you
+          confirm. Leased messages are kept.
         </p>`,
         async submit({ send }) {
           await reread(queue);
@@ -127,8 +131,11 @@ export const deleteQueue = (queue, changed) =>
       const { schedules = [] } = await call("AdminService/ListSchedules", request, signal);
       return {
         fields: html`<p>
-          The queue, its settings, its outcomes and its ${plural(messageCount(current), "message")} will be deleted
-          permanently. ${workers ? `${plural(workers, "connected worker")} will get an error.` : nothing} ${schedules.length ? `Its ${plural(schedules.length, "schedule")} will stay, and fail to publish.` : nothing} Dead letters that have moved to another queue stay there.
+          The queue, its settings, its outcomes and its ${plural(messageCount(current), "message")} will be
+          deleted permanently.
+          ${workers ? `${plural(workers, "connected worker")} will get an error.` : nothing}
+          ${schedules.length ? `Its ${plural(schedules.length, "schedule")} will stay, and fail to publish.` : nothing}
+          Dead letters that have moved to another queue stay there.
         </p>`,
         async submit({ send, ask }) {
           const counted = messageCount(current);

@@ -324,7 +324,7 @@ fn merge(
             "message" => spec.message.clone_from(&new.message),
             "message.body" => spec.message.get_or_insert_default().body = message.body.clone(),
             "message.attributes" => {
-                spec.message.get_or_insert_default().attributes = message.attributes.clone()
+                spec.message.get_or_insert_default().attributes = message.attributes.clone();
             }
             "message.kind" => spec.message.get_or_insert_default().kind = message.kind.clone(),
             "message.id" => spec.message.get_or_insert_default().id = message.id.clone(),
