@@ -53,6 +53,7 @@ pub use outcome::{
     Cancelled, Created, Effects, EndedLease, FailedAttempt, FailureKind, GrantedLease, LeaseEnd, Outcome,
     PriorResult, PublishError, RestoredLease, Resumed, StaleAck, TopicOutcome, Updated,
 };
+pub use paging::cut_pages;
 pub use publish::{Deduplicated, Removals};
 pub use queue::{
     Depth, Eligibility, OWN_LANES_MAX, OldestWaiting, PagedTotals, Queue, Throttle, ThrottleCause,

@@ -84,6 +84,29 @@ impl PageBuilder {
     }
 }
 
+/// Sorts `entries` into pages, whose ids it takes from `next_page`.
+pub fn cut_pages(mut entries: Vec<PageEntry>, next_page: &mut PageId) -> Vec<(PageRecord, Arc<[PageEntry]>)> {
+    entries.sort_by_key(|entry @ PageEntry { sequence, state }| {
+        (PageKind::of(state), entry.due(), Position::of(*sequence, state))
+    });
+    let mut pages = Vec::new();
+    let mut finish = |page: PageBuilder| {
+        if let Some(record) = page.record(*next_page) {
+            next_page.0 += 1;
+            pages.push((record, page.entries.into()));
+        }
+    };
+    let mut page = PageBuilder::default();
+    for entry in entries {
+        if !page.accepts(&entry) {
+            finish(std::mem::take(&mut page));
+        }
+        page.push(entry);
+    }
+    finish(page);
+    pages
+}
+
 impl Engine {
     /// Adds the pages of a checkpoint to a restored engine. Pages of unknown queues are ignored.
     #[must_use]
@@ -101,20 +124,13 @@ impl Engine {
         if !self.queues.contains_key(&id) {
             return Outcome::NoQueue;
         }
-        let mut entries: Vec<_> =
+        let entries: Vec<_> =
             sequences.iter().filter_map(|&sequence| self.take_pageable(id, sequence)).collect();
-        entries.sort_by_key(|entry @ PageEntry { sequence, state }| {
-            (PageKind::of(state), entry.due(), Position::of(*sequence, state))
-        });
         let messages = entries.len() as u64;
-        let mut page = PageBuilder::default();
-        for entry in entries {
-            if !page.accepts(&entry) {
-                self.add_page(id, std::mem::take(&mut page), effects);
-            }
-            page.push(entry);
+        for (page, entries) in cut_pages(entries, &mut self.record.next_page) {
+            self.queues.entry(id).and_modify(|queue| queue.set_page(page));
+            effects.changes.push(Change::PagedOut { queue: id, page: Box::new(page), entries });
         }
-        self.add_page(id, page, effects);
         Outcome::Paged { messages }
     }
 
@@ -126,19 +142,6 @@ impl Engine {
         self.remove_from_indexes(id, sequence, &state);
         self.tracked_count -= 1;
         Some(PageEntry { sequence, state })
-    }
-
-    fn add_page(&mut self, id: QueueId, builder: PageBuilder, effects: &mut Effects) {
-        let Some((queue, page)) = self.queues.get_mut(&id).zip(builder.record(self.record.next_page)) else {
-            return;
-        };
-        self.record.next_page.0 += 1;
-        queue.set_page(page);
-        effects.changes.push(Change::PagedOut {
-            queue: id,
-            page: Box::new(page),
-            entries: builder.entries.into(),
-        });
     }
 
     pub(super) fn page_in(&mut self, command: PageIn, effects: &mut Effects) -> Outcome {

@@ -38,9 +38,11 @@ mod space;
 mod state;
 mod store;
 
+pub use backup::block_file::{Block, BlockFile};
+pub use backup::import::Import;
 pub use backup::restore::{
     BackupInfo, RestoreError, RestorePolicy, backup_cluster_id, epochs_to_skip, install_snapshot,
-    is_restored, restore, restore_with, restore_with_env, stage_snapshot, verify,
+    is_restored, restore, restore_by, restore_with, restore_with_env, stage_snapshot, verify,
 };
 pub use backup::{Backup, BackupRequest, PinGuard};
 pub use directory::{DirectoryLock, has_data, lock_directory, set_aside};

@@ -80,9 +80,9 @@ pub(super) enum DecodeError {
 
 /// Decodes a backup file block by block. The blocks must not be trusted until `next` has returned `None`,
 /// which means that the trailer matched.
-pub(super) struct Decoder<R> {
+pub(super) struct Decoder<R, H = BackupHeader> {
     reader: R,
-    pub(super) header: BackupHeader,
+    pub(super) header: H,
     offset: u64,
     next_block_number: u32,
     pub(super) row_count: u64,
@@ -92,9 +92,9 @@ pub(super) struct Decoder<R> {
 
 /// A decoded block: a tree name and key-value pairs.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Block {
-    pub(super) tree: String,
-    pub(super) rows: Vec<(Vec<u8>, Vec<u8>)>,
+pub struct Block {
+    pub tree: String,
+    pub rows: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Encoder {
@@ -202,11 +202,17 @@ impl<R: Read> Decoder<R> {
                 reason: "the header is truncated",
             });
         };
-        let header = decode_header(header)?;
+        Ok(Self::after_header(reader, decode_header(header)?, &bytes))
+    }
+}
+
+impl<R: Read, H> Decoder<R, H> {
+    /// Goes on where `header_bytes` have been read from `reader`.
+    pub(super) fn after_header(reader: R, header: H, header_bytes: &[u8]) -> Self {
         let mut hash = Xxh3::new();
-        hash.update(&bytes);
-        let offset = to_u64(HEADER_BYTES);
-        Ok(Self { reader, header, offset, next_block_number: 0, row_count: 0, hash, ended: false })
+        hash.update(header_bytes);
+        let offset = to_u64(header_bytes.len());
+        Self { reader, header, offset, next_block_number: 0, row_count: 0, hash, ended: false }
     }
 
     /// The file offset of the next block.
@@ -260,7 +266,7 @@ impl<R: Read> Decoder<R> {
     }
 
     /// Reads one block and verifies its checksum.
-    fn read_block(&mut self, offset: u64) -> Result<Vec<u8>, DecodeError> {
+    pub(super) fn read_block(&mut self, offset: u64) -> Result<Vec<u8>, DecodeError> {
         let truncated = DecodeError::Damaged { offset, reason: "the file ends without a trailer" };
         let mut block = Vec::new();
         self.reader.by_ref().take(8).read_to_end(&mut block).map_err(DecodeError::Io)?;

@@ -6,9 +6,11 @@
 //! none of their rows is removed, and it skips the rows added since it started. A slow reader therefore
 //! blocks neither checkpoints nor publishers.
 
+pub(crate) mod block_file;
 pub(crate) mod file;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzzing;
+pub(crate) mod import;
 pub(crate) mod restore;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -170,6 +170,22 @@ pub fn restore_with(
 ) -> Result<BackupInfo, RestoreError> {
     // Refuse an unsupported format before anything is created or removed.
     read_header(file)?;
+    let purpose = if policy.keeps_tokens { Purpose::RestoreKeepingTokens } else { Purpose::Restore };
+    let build = |temporary: &Path| build_directory(purpose, file, temporary, options, progress);
+    restore_by(build, policy.verify, file, directory)
+}
+
+/// Creates the data directory `directory` from `file`, completely or not at all. `build` fills an empty directory,
+/// which [`RestorePolicy::verify`] then examines. Blocking.
+///
+/// # Errors
+/// Those of `build`, and see [`RestoreError`].
+pub fn restore_by<T, E: From<RestoreError> + From<OpenError>>(
+    build: impl FnOnce(&Path) -> Result<T, E>,
+    verify: &dyn Fn(&Path) -> Result<(), String>,
+    file: &Path,
+    directory: &Path,
+) -> Result<T, E> {
     let is_in_place = directory.is_dir();
     let temporary = if is_in_place { directory.join(RESTORING) } else { temporary_path(directory) };
     if temporary.is_dir() {
@@ -183,7 +199,7 @@ pub fn restore_with(
     directory::create(&OsEnv, parent(&temporary))?;
     fs::DirBuilder::new().mode(0o700).create(&temporary).context("create directory", &temporary)?;
     let _lock = lock_temporary(&temporary)?;
-    let build_result = build_and_verify(policy, file, &temporary, options, progress);
+    let build_result = build_and_verify(build, verify, file, &temporary);
     let result = build_result.and_then(|info| {
         if is_in_place {
             move_contents(&temporary, directory)?;
@@ -379,7 +395,7 @@ fn with_file(
     Ok(info)
 }
 
-fn restore_error(path: &Path, error: DecodeError) -> RestoreError {
+pub(super) fn restore_error(path: &Path, error: DecodeError) -> RestoreError {
     let file = path.to_owned();
     match error {
         DecodeError::NotABackup => RestoreError::NotABackup { file },
@@ -392,21 +408,19 @@ fn restore_error(path: &Path, error: DecodeError) -> RestoreError {
 }
 
 /// The rows of a backup may hold anything, so a panic refuses the backup like any other error.
-fn build_and_verify(
-    policy: &RestorePolicy<'_>,
+fn build_and_verify<T, E: From<RestoreError> + From<OpenError>>(
+    build: impl FnOnce(&Path) -> Result<T, E>,
+    verify: &dyn Fn(&Path) -> Result<(), String>,
     file: &Path,
     temporary: &Path,
-    options: &StoreOptions,
-    progress: &mut dyn FnMut(u64, u64),
-) -> Result<BackupInfo, RestoreError> {
-    let purpose = if policy.keeps_tokens { Purpose::RestoreKeepingTokens } else { Purpose::Restore };
+) -> Result<T, E> {
     let cannot_start = |reason: String| RestoreError::CannotStart { file: file.to_owned(), reason };
     let inconsistent = |panic: String| {
         cannot_start(format!("its state is inconsistent ({})", panic.trim_start_matches("panicked ")))
     };
-    let built = catch_panic_message(|| build_directory(purpose, file, temporary, options, progress));
+    let built = catch_panic_message(|| build(temporary));
     let info = built.map_err(inconsistent)??;
-    catch_panic_message(|| (policy.verify)(temporary)).map_err(inconsistent)?.map_err(cannot_start)?;
+    catch_panic_message(|| verify(temporary)).map_err(inconsistent)?.map_err(cannot_start)?;
     let marker = temporary.join(RESTORED);
     File::create(&marker).and_then(|file| file.sync_all()).context("create", &marker)?;
     directory::sync(&OsEnv, temporary)?;
