@@ -9,6 +9,7 @@ mod ephemeral;
 mod privileges;
 mod rescue;
 mod restore;
+mod restore_early;
 mod salvage;
 mod serve;
 
@@ -110,7 +111,7 @@ impl Cli {
     /// This is not an `async fn`, because rustc would then compile every command, and much of the server, a
     /// second time in the calling crate.
     pub fn run(self, runtime: &tokio::runtime::Runtime) -> Result<()> {
-        runtime.block_on(self.dispatch())
+        runtime.block_on(self.dispatch()).map_err(restore_early::advise)
     }
 
     async fn dispatch(self) -> Result<()> {

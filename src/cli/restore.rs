@@ -9,6 +9,7 @@ use bbq_os::files::{self, Content, Origin};
 use bbq_store::{RestoreError, RestorePolicy, backup_cluster_id, restore_with};
 use clap::Args;
 
+use super::restore_early::{EarlyArgs, EarlyRestore, Restored};
 use crate::config::{self, Config, ConfigError, Override};
 use crate::server::{self, DirectoryOwner};
 
@@ -37,6 +38,8 @@ pub(super) struct Restore {
     /// Verify only the checksums, as a last resort; the restored server may fail to start
     #[arg(long)]
     skip_trial_start: bool,
+    #[command(flatten)]
+    early: EarlyArgs,
     /// The server's settings, if `drop_privileges` has loaded them.
     #[arg(skip)]
     loaded_config: Option<Box<Config>>,
@@ -45,7 +48,7 @@ pub(super) struct Restore {
 impl Restore {
     /// Keeps an operator from replacing a node by a server that serves old data on its own. Returns whether
     /// the backup is a cluster's.
-    fn check_for_cluster(&self) -> Result<bool> {
+    fn check_for_cluster(&self, cluster_id: Option<u64>) -> Result<bool> {
         let owner = DirectoryOwner::of(&self.data_dir);
         if matches!(owner, DirectoryOwner::Member | DirectoryOwner::UnknownMember) {
             bail!(
@@ -54,7 +57,7 @@ impl Restore {
                 owner.damage_advice()
             );
         }
-        let Some(cluster_id) = backup_cluster_id(&self.file)? else { return Ok(false) };
+        let Some(cluster_id) = cluster_id else { return Ok(false) };
         if !self.force_new_cluster {
             bail!(
                 "{} is a backup of cluster {cluster_id:x}, and was not restored. A damaged node needs no \
@@ -96,7 +99,10 @@ impl Restore {
 
     pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
         bbq_store::check_format_version(&self.data_dir)?;
-        let is_from_cluster = self.check_for_cluster()?;
+        let early = EarlyRestore::prepare(&self.file, &self.early)?;
+        let cluster_id =
+            early.as_ref().map_or_else(|| backup_cluster_id(&self.file), |it| Ok(it.cluster_id()))?;
+        let is_from_cluster = self.check_for_cluster(cluster_id)?;
         let mut config = match self.loaded_config.take() {
             Some(config) => *config,
             None => self.server_config()?,
@@ -120,30 +126,45 @@ impl Restore {
                 server::trial_start(staged, &config).map_err(|error| format!("{error:#}"))
             };
             let policy = RestorePolicy { keeps_tokens: keep_tokens, verify: &verify };
-            let restored = restore_with(&policy, &from, &to, &config.store, &mut progress);
+            let restored = match early {
+                Some(early) => early.run(&policy, &from, &to, &config.store, &mut progress),
+                None => match restore_with(&policy, &from, &to, &config.store, &mut progress) {
+                    Ok(info) => {
+                        Ok(Restored { info, changes: Vec::new(), has_old_ca: false, has_tokens: keep_tokens })
+                    }
+                    Err(error) => Err(error.into()),
+                },
+            };
             bar.finish_and_clear();
             restored
         });
-        let restored = restored.await.context("the restore failed")?.map_err(|error| match error {
-            RestoreError::CannotStart { .. } if !skip_trial_start => {
-                anyhow!("{error}. As a last resort, pass --skip-trial-start")
-            }
-            error => anyhow::Error::from(error),
-        })?;
+        let restored =
+            restored.await.context("the restore failed")?.map_err(|error| match error.downcast_ref() {
+                Some(RestoreError::CannotStart { .. }) if !skip_trial_start => {
+                    anyhow!("{error}. As a last resort, pass --skip-trial-start")
+                }
+                _ => error,
+            })?;
+        let Restored { info: restored, changes, has_old_ca, has_tokens } = restored;
+        for change in &changes {
+            print_stderr(format_args!("note: {change}"));
+        }
         if is_from_cluster {
             print_stderr(format_args!("warning: {SEPARATE_SYSTEM}"));
+        }
+        if is_from_cluster && !has_old_ca {
             print_stderr(
                 "warning: a backup has no CA, and the first start decides which one the server gets. To get the \
 cluster back with its clients' CA, make that start with the nodes' usual settings, including tls.ca_file \
 and cluster.peers, and give the other nodes empty directories",
             );
-        } else {
+        } else if !has_old_ca {
             print_stderr(format_args!(
                 "warning: a backup has no CA; make the first start with the same tls.ca_file or, if the server \
                  generated its CA, copy its ca.key into the directory before. Otherwise all clients need the new ca.pem"
             ));
         }
-        if keep_tokens {
+        if has_tokens {
             // The backup has no secrets, so the profile needs a new admin token.
             server::request_admin_token(&data_dir)?;
             print_stderr(format_args!(
@@ -162,6 +183,9 @@ and cluster.peers, and give the other nodes empty directories",
         );
         let mut json = backup_json(&file, restored);
         json["data_dir"] = data_dir.display().to_string().into();
+        if !changes.is_empty() {
+            json["changes"] = changes.into();
+        }
         Output::new(global).print_result(text, &json)
     }
 }

@@ -54,7 +54,7 @@ impl Digest for Xxh3 {
 }
 
 /// The hash of an id or key that consists of `texts`.
-pub(super) fn of_id(texts: &[&str]) -> u128 {
+pub(crate) fn of_id(texts: &[&str]) -> u128 {
     let mut sha256 = Context::new(&SHA256);
     for text in texts {
         sha256.value(text.as_bytes());

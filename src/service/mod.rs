@@ -13,7 +13,7 @@ mod authorize;
 mod autoscaler;
 mod caller;
 mod cluster;
-mod digest;
+pub(crate) mod digest;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod queue;

@@ -1,0 +1,167 @@
+//! The part of `bbq restore` for the backups of early formats, which `bbq_convert` reads.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use bbq_convert::{
+    Archive, Choices, EarlyFormat, Error, Header, OldDirectory, TlsFiles, UnknownIds, convert,
+};
+use bbq_os::files::{self, PRIVATE_MODE};
+use bbq_store::{BackupInfo, OpenError, RestorePolicy, StoreOptions, restore_by};
+use bbq_transport::tls::{Authority, GeneratedFiles};
+use clap::Args;
+
+use crate::service::digest;
+
+#[derive(Debug, Args)]
+pub(super) struct EarlyArgs {
+    /// For a backup of format 1, 3, 6 or 13: the old data directory, whose CA and tokens are copied
+    #[arg(long, value_name = "DIRECTORY")]
+    old_data_dir: Option<PathBuf>,
+    /// For a backup of format 1, 3 or 6: forget the deduplication IDs of messages that are gone
+    #[arg(long)]
+    drop_deduplication_ids: bool,
+}
+
+/// The result of a restore.
+pub(super) struct Restored {
+    pub(super) info: BackupInfo,
+    /// A sentence for each way in which the state differs from the backup's.
+    pub(super) changes: Vec<String>,
+    /// Whether the directory has the files with which clients can keep their CA.
+    pub(super) has_old_ca: bool,
+    pub(super) has_tokens: bool,
+}
+
+pub(super) struct EarlyRestore {
+    header: Header,
+    old_directory: Option<OldDirectory>,
+    unknown_ids: UnknownIds,
+}
+
+impl EarlyRestore {
+    /// `None` unless `file` is a backup of an early format. Writes nothing.
+    pub(super) fn prepare(file: &Path, args: &EarlyArgs) -> Result<Option<Self>> {
+        let Some(header) = Header::read(file)? else {
+            ensure!(
+                args.old_data_dir.is_none() && !args.drop_deduplication_ids,
+                "{} is not a backup of format 1, 3, 6 or 13; leave out --old-data-dir and --drop-deduplication-ids",
+                file.display()
+            );
+            return Ok(None);
+        };
+        let read = |root: &PathBuf| {
+            let directory = OldDirectory::read(root, header.format)?;
+            if let Some(TlsFiles::Authority(text)) = &directory.tls {
+                Authority::from_pem(text)
+                    .map_err(|problem| anyhow!("the CA in {} {problem}", root.display()))?;
+            }
+            anyhow::Ok(directory)
+        };
+        let old_directory = args.old_data_dir.as_ref().map(read).transpose()?;
+        let unknown_ids = if args.drop_deduplication_ids { UnknownIds::Drop } else { UnknownIds::Stop };
+        Ok(Some(Self { header, old_directory, unknown_ids }))
+    }
+
+    pub(super) fn cluster_id(&self) -> Option<u64> {
+        self.header.cluster_id
+    }
+
+    /// Like [`bbq_store::restore_with`]. Blocks.
+    pub(super) fn run(
+        self,
+        policy: &RestorePolicy<'_>,
+        file: &Path,
+        directory: &Path,
+        options: &StoreOptions,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Restored> {
+        let Self { header, old_directory, unknown_ids } = self;
+        let lacks_tokens = policy.keeps_tokens && !header.format.backs_up_tokens() && old_directory.is_none();
+        let size = std::fs::metadata(file).map_or(0, |metadata| metadata.len());
+        let archive =
+            Archive::open(file, header, &mut |read| progress(read, size)).map_err(to_command_error)?;
+        let choices = Choices {
+            keeps_tokens: policy.keeps_tokens,
+            old_directory: old_directory.as_ref(),
+            unknown_ids,
+            now: bbq_broker::wall_clock(),
+            hash_id: |text| digest::of_id(&[text]),
+        };
+        let build = |temporary: &Path| convert(&archive, &choices, temporary, options);
+        let notes = restore_by(build, policy.verify, file, directory).map_err(to_command_error)?;
+        let mut changes: Vec<_> =
+            notes.iter().map(|(change, things)| format!("{change}: {}", things.join(", "))).collect();
+        if lacks_tokens {
+            changes.push(
+                "this format's backups have no tokens; to keep them, restore again with --old-data-dir"
+                    .to_owned(),
+            );
+        }
+        changes.push(
+            "the API has changed since this format, so upgrade the client libraries and the command line too"
+                .to_owned(),
+        );
+        let tls = old_directory.and_then(|old| old.tls);
+        if let Some(tls) = &tls {
+            changes.extend(write_tls_files(directory, tls)?);
+        }
+        Ok(Restored {
+            info: archive.info(),
+            changes,
+            has_old_ca: tls.is_some(),
+            has_tokens: policy.keeps_tokens && !lacks_tokens,
+        })
+    }
+}
+
+fn to_command_error(error: Error) -> anyhow::Error {
+    match error {
+        Error::Restore(error) => error.into(),
+        Error::UnknownIds { .. } => {
+            anyhow!("{error}, or pass --drop-deduplication-ids if their messages will not be published again")
+        }
+        error => error.into(),
+    }
+}
+
+/// Returns the step that is left to the operator, if any.
+fn write_tls_files(directory: &Path, tls: &TlsFiles) -> Result<Option<String>> {
+    let write = |path: &Path, content| {
+        files::replace(path, content, PRIVATE_MODE)
+            .with_context(|| format!("cannot write {}", path.display()))
+    };
+    match tls {
+        TlsFiles::Authority(text) => {
+            write(&GeneratedFiles::in_directory(directory).ca_key, text).map(|()| None)
+        }
+        TlsFiles::Certificate { certificate, key, ca } => {
+            let paths = ["old-server.pem", "old-server.key", "old-ca.pem"].map(|name| directory.join(name));
+            write(&paths[0], certificate)?;
+            write(&paths[1], key)?;
+            write(&paths[2], ca)?;
+            let [certificate, key, ca] = paths.map(|path| files::shell_quote(&path));
+            Ok(Some(format!(
+                "this format did not store the key of its CA, so clients keep their CA file only with the old \
+                 certificate: serve with --set tls.certificate={certificate} --set tls.key={key}, and set BBQ_CA_FILE={ca} \
+                 for the new client.toml"
+            )))
+        }
+    }
+}
+
+/// Replaces the error about a data directory of an early format by the steps that bring its data across.
+pub(super) fn advise(error: anyhow::Error) -> anyhow::Error {
+    let Some(OpenError::UnsupportedFormat { directory, found }) =
+        error.chain().find_map(|it| it.downcast_ref())
+    else {
+        return error;
+    };
+    let Some(format) = EarlyFormat::of_directory(found.0) else { return error };
+    let (old, commit) = (files::shell_quote(directory), format.commit());
+    anyhow!(
+        "data directory {old} has format {found}, which only a restore converts. Nothing was changed. 1. Build bbq at \
+         commit {commit}. 2. With that build, run `bbq serve --data-dir {old}` and `bbq backup old.backup`, and stop \
+         the server. 3. With this build, run `bbq restore old.backup --data-dir NEW --keep-tokens --old-data-dir {old}`"
+    )
+}
