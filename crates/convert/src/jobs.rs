@@ -130,7 +130,7 @@ pub(crate) fn copy_ids(conversion: &mut Conversion<'_>, queue: &QueueRecord) -> 
     Ok(())
 }
 
-/// What the messages add to the outcomes.
+/// The parts of outcomes that are only known once the messages have been copied.
 pub(crate) struct Jobs {
     queue_ids: BTreeMap<QueueName, QueueId>,
     /// The dead letter of each message that has a record, at 56 bytes each. Sorted by [`Self::finish_messages`].
