@@ -25,13 +25,15 @@ mod queues;
 mod schedules;
 mod settings;
 mod states;
+mod steps;
 mod sub_queue;
 
 pub use archive::Archive;
-pub use conversion::{Choices, UnknownIds, convert};
+pub use conversion::{Choices, UnknownIds};
 pub use error::Error;
 pub use format::{EarlyFormat, Header};
 pub use old_directory::{OldDirectory, TlsFiles};
+pub use steps::convert;
 
 #[cfg(test)]
 mod tests;

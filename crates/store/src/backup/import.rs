@@ -8,10 +8,14 @@ use std::path::{Path, PathBuf};
 
 use bbq_types::{Change, ClusterVersion, DirtyRecords, EngineRecord, cap};
 
-use super::restore::RestoreError;
+use crate::backup::restore::RestoreError;
+use crate::encoding::entry::EntryBuilder;
 use crate::env::disk::OsEnv;
 use crate::error::{Context as _, ReadError};
-use crate::{EntryBuilder, NotifyOn, Opened, StoreEvent, StoreOptions, directory, journal};
+use crate::event::{NotifyOn, StoreEvent};
+use crate::options::StoreOptions;
+use crate::store::{self, Opened};
+use crate::{directory, journal};
 
 /// A checkpoint starts at a quarter of this. Larger ones would be no faster.
 const MEMTABLE_BYTES_MAX: u64 = 64 << 20;
@@ -35,7 +39,7 @@ impl Import {
     pub fn new(root: &Path, options: &StoreOptions, engine: EngineRecord) -> Result<Self, RestoreError> {
         let mut options = StoreOptions { scrub_bytes_per_second: 0, ..options.clone() };
         cap(&mut options.memtable_publish_bytes_max, MEMTABLE_BYTES_MAX);
-        let mut opened = crate::open(root, &options)?;
+        let mut opened = store::open(root, &options)?;
         opened.journal.raise_format(ClusterVersion::NEWEST);
         let engine = EngineRecord { version: Some(ClusterVersion::NEWEST), ..engine };
         Ok(Self { root: root.to_owned(), opened, engine, dirty: DirtyRecords::default() })
