@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn only_consumers_and_reads_may_send_what_is_unknown() {
         let others = ["Subscribe", "Receive", "Ack", "Nack", "Extend", "Heartbeat", "Backup"];
-        let reads = ["Get", "List", "Peek", "Explain", "Watch"];
+        let reads = ["Get", "List", "Count", "Peek", "Explain", "Watch"];
         let files = prost_types::FileDescriptorSet::decode(crate::proto::DESCRIPTORS).unwrap().file;
         for method in files.iter().flat_map(|file| &file.service).flat_map(|service| &service.method) {
             let name = method.name();
