@@ -44,7 +44,9 @@ class Sample:
     def serve(self):
         """Starts the restored server, and returns its API. The shell's commands use the old CA and admin token."""
         # Format 1 did not store the key of its CA.
-        old_certificate = "--set tls.certificate=bbq-data/old-server.pem --set tls.key=bbq-data/old-server.key"
+        old_certificate = (
+            "--set tls.certificate=bbq-data/old-server.pem --set tls.key=bbq-data/old-server.key"
+        )
         flags = old_certificate if self.version == 1 else ""
         self.server = self.shell.serve(f"bbq serve {flags}", listeners=["plaintext.listen", "sqs.listen"])
         self.use_old_credentials(f"https://{self.shell.address}")
@@ -427,7 +429,11 @@ def test_the_backup_of_a_cluster_becomes_a_cluster_again(shell, version, old):
 def test_an_old_directory_is_left_alone_and_the_error_names_its_commit(shell, version):
     Sample(shell, version)
     listeners = f"--listen {HOST}:{free_port()} --set operations_listen=off --set web.listen=off"
-    for command in (f"exec bbq serve --data-dir old {listeners}", "bbq check old", "bbq salvage old salvaged"):
+    for command in (
+        f"exec bbq serve --data-dir old {listeners}",
+        "bbq check old",
+        "bbq salvage old salvaged",
+    ):
         assert COMMITS[version] in assert_refused(shell, command), command
 
 

@@ -22,8 +22,7 @@ TRANSLATIONS = [
 TOPIC_TRANSLATION = {"discard_unroutable": True}
 
 READY, LEASED, BLOCKED, SCHEDULED, RETRYING, PENDING = (
-    f"MESSAGE_STATE_{name}"
-    for name in ("READY", "LEASED", "BLOCKED", "SCHEDULED", "RETRYING", "DEAD")
+    f"MESSAGE_STATE_{name}" for name in ("READY", "LEASED", "BLOCKED", "SCHEDULED", "RETRYING", "DEAD")
 )
 # A restore ends every lease. These running jobs, named by their bodies, were to get no further attempt.
 ENDED_JOBS = {
