@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bbq_client::{Client, Message, Profile, Transport, proto};
-use bbq_harness::pages::{self, Block, DocShell, blocks};
+use bbq_harness::pages::{self, Block, DocShell, block, blocks};
 use bbq_harness::process::Process;
 use bbq_harness::waiting::poll_until_some;
 use bbq_harness::{Server, TIMEOUT, eventually, within};
@@ -18,7 +18,7 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 
 use super::proxy::{IDLE_TIMEOUT, Kind, Proxy, STREAM_KEEP_ALIVE};
-use super::{Language, profile_at};
+use super::{Language, profile_at, root};
 
 /// Every job with a multiple of this number fails its first attempt.
 const FAILING: usize = 20;
@@ -217,15 +217,32 @@ async fn a_job_outlasts_the_idle_timeout(direct: &Client, profile: &Path) {
     job.ack().await.unwrap();
 }
 
-/// Runs the thumbnail worker from `page`, then the page's commands.
+/// The source of the thumbnail worker. The guide shows Python's, and links to the other languages.
+fn thumbnail_worker(language: &Language, guide: &str) -> String {
+    let file = match language.name {
+        "python" => return block(guide, "worker python"),
+        "go" => "main.go",
+        "java" => "Thumbnails.java",
+        "rust" => "main.rs",
+        "typescript" => "program.mts",
+        name => panic!("the guide has no worker for {name}"),
+    };
+    let path = format!("examples/guides/workers/{file}");
+    assert!(guide.contains(&path), "the guide does not link to {path}");
+    pages::page(root().join(path))
+}
+
+/// Runs the thumbnail worker of `page`, and the page's commands.
 pub async fn run_page(language: &Language, page: &Path) {
     let text = pages::page(page);
-    let program = blocks(&text, &format!("worker {}", language.name)).remove(0).text;
+    let program = thumbnail_worker(language, &text);
     let shell = DocShell::start().await;
     let server = &shell.server;
     let (mut worker, _source) = spawn_program(language, &program, server);
     let client = server.client().await;
     until_subscribed(&mut worker, server, "resize").await;
+    let printed = shell.run(&block(&text, "worker commands"), &[]).await.ok();
+    assert_eq!(printed, block(&text, "worker output"), "{}", language.name);
     let jobs = ["cat", "flaky dog"].map(|job| Message::new(job.to_owned()));
     client.publish_all("resize", jobs.to_vec()).await.unwrap();
     server.until_counts("thumbnails", 2, 0).await;
