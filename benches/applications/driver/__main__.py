@@ -1,8 +1,8 @@
 """BBQ beside the job queues of Node.js, Python and Go, as applications use them.
 
-`make bench-applications` builds the programs and runs this. Without flags it measures the rows and columns of the
-README's table three times, in about 40 minutes. It exits with 1 if a run failed or a mix missed its goal; the page is
-written anyway, and says so.
+`make bench-applications` builds the programs and runs this. Without flags it measures each row three times, in about 40
+minutes, and replaces its section of docs/reference/performance.md. It exits with 1 if a run failed or a mix missed its
+goal; the section is written anyway, and says so.
 """
 
 import argparse
@@ -24,8 +24,6 @@ from rows import ROWS
 from servers import Servers
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = ROOT / "docs/reference/benchmarks-applications.md"
-MIXED_PAGE = ROOT / "docs/reference/benchmarks-mixed-jobs.md"
 
 
 def parse_flags():
@@ -79,10 +77,10 @@ def parse_flags():
     flag(
         "--out",
         type=path,
-        help=f"the page (default: {PAGE.name} or {MIXED_PAGE.name} in docs/reference, if the build is known)",
+        default=page.PUBLISHED,
+        help="the file to write (default: a section of docs/reference/performance.md, if the build is known)",
     )
     flags = parser.parse_args()
-    flags.out = flags.out or (MIXED_PAGE if flags.mixed else PAGE)
     flags.concurrency = sorted(set(flags.concurrency))
     if flags.rounds < 1 or flags.seconds <= 0:
         parser.error("--rounds and --seconds must be positive")
@@ -117,7 +115,7 @@ def find_build(flags, rows):
             )
         return page.Build(commit, provenance("build"))
     except Failure as problem:
-        if flags.out in (PAGE, MIXED_PAGE):
+        if flags.out == page.PUBLISHED:
             sys.exit(f"{problem}\nTo measure anyway, write a page that names no build: --out FILE")
         return None
 
@@ -177,9 +175,11 @@ def main():
                             runs[row][case].append(result)
                             print(f"{result.rate:9,.0f} for {result.seconds:4.1f} s", end="", flush=True)
 
-    flags.out.write_text(
-        page.render(results, flags=flags, build=build, rows=rows, servers=servers, machine=machine)
-    )
+    text = page.render(results, flags=flags, build=build, rows=rows, servers=servers, machine=machine)
+    if flags.out == page.PUBLISHED:
+        section = "mixed-jobs" if flags.mixed else "applications"
+        text = page.replace_section(flags.out.read_text(), section, text)
+    flags.out.write_text(text)
     print(f"wrote {flags.out}")
     if failures:
         sys.exit(f"{len(failures)} runs failed")

@@ -2,7 +2,8 @@
 
 A publishing run ends by the clock. A worker drains a backlog, which a short warm-up run has sized so that it takes
 about as long. Its clock runs from the first handler's start until the server answers that it holds no job, so every
-job that counts has a confirmed ack, however late a system sends its acks or in what batches.
+job that counts has a confirmed ack, however late a system sends its acks or in what batches. The wait for the server's last
+answer is part of the measured time. The backlog consists of the published jobs, and more that are added in bulk.
 
 A run counts only if the server held every confirmed job, the handler saw every job, and the server holds none
 afterwards.

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::settings::{PUBLISHED_DIRECTORY, Settings};
+use crate::settings::Settings;
 
 /// The origin of a binary.
 pub struct Build {
@@ -18,7 +18,7 @@ pub struct Build {
 pub fn build_of_binary(settings: &Settings) -> Result<Option<Build>> {
     match ask("check", &settings.bbq) {
         Ok(commit) => Ok(Some(Build { commit, command: ask("build", &settings.bbq)? })),
-        Err(error) if settings.out.starts_with(PUBLISHED_DIRECTORY) => {
+        Err(error) if settings.is_published() => {
             bail!("{error}To measure anyway, write a page that names no commit: --out PAGE")
         }
         Err(_) => Ok(None),

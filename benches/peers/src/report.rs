@@ -1,8 +1,11 @@
-//! Writes the report page: the results, the machine, and how to reproduce them.
+//! Writes the results: one line with the build and the machine, then the tables.
 //!
-//! For a system that was not measured in this run, the page gives only the reason.
+//! A published run replaces one marked section of `docs/reference/performance.md`, whose method is written by
+//! hand. For a system that was not measured in this run, the report gives only the reason.
 
 use std::fmt::Write as _;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum as _;
@@ -12,16 +15,15 @@ use crate::machine::Machine;
 use crate::numbers::{grouped, ms};
 use crate::outcome::Outcome;
 use crate::provenance::Build;
-use crate::run::LEAD_MAX;
 use crate::settings::{Settings, command, fsync_delay_ms};
-use crate::system::{Nodes, System};
+use crate::system::System;
 use crate::{chart, tables, timeline};
 
 /// The fraction of CPU that other programs may use before the page warns. Kernel threads alone reach this
 /// much while a server writes at full speed.
 const OTHERS_MAX: f64 = 0.15;
 
-/// Writes the page and its chart with the results after `rounds` rounds.
+/// Writes the report and its chart with the results after `rounds` rounds.
 pub fn write(
     settings: &Settings,
     machine: &Machine,
@@ -29,56 +31,77 @@ pub fn write(
     rounds: u32,
     outcomes: &[Outcome],
 ) -> Result<()> {
-    let (heading, description, chart) = if outcomes.iter().all(|outcome| outcome.case == Case::Backlog) {
-        ("Servers on a backlog", "Messages a second over time", timeline::draw(settings, outcomes))
+    let (section, description, chart) = if outcomes.iter().all(|outcome| outcome.case == Case::Backlog) {
+        ("backlog", "Messages a second over time", timeline::draw(settings, outcomes))
     } else {
-        ("Servers side by side", "The first table as bars", chart::draw(settings, outcomes))
+        ("servers", "The first table as bars", chart::draw(settings, outcomes))
     };
-    let chart_path = settings.out.with_extension("svg");
-    let chart_name = chart_path.file_name().context("--out names no file")?.display();
-    let page = [
-        format!("# {heading}, for {} s\n\n", settings.seconds),
-        head(machine, build, rounds, outcomes),
+    let chart_link = if settings.is_published() {
+        PathBuf::from(format!("../images/{section}.svg"))
+    } else {
+        Path::new(settings.out.file_name().context("--out names no file")?).with_extension("svg")
+    };
+    let report = [
+        origin(settings, machine, build, rounds, outcomes),
         simulated(settings),
         disturbed(outcomes),
-        format!("![{description}]({chart_name})\n\n"),
+        format!("![{description}]({})\n\n", chart_link.display()),
         tables::all(settings, outcomes),
         failures(settings, outcomes),
-        method(settings, outcomes),
         versions(settings, outcomes),
-        machine_of(machine),
     ];
-    for (path, content) in [(&settings.out, page.concat()), (&chart_path, chart)] {
-        std::fs::write(path, content).with_context(|| format!("{} can't be written", path.display()))?;
+    let page = if settings.is_published() {
+        let name = settings.out.display();
+        let page = fs::read_to_string(&settings.out).with_context(|| format!("{name} can't be read"))?;
+        replace_section(&page, section, &report.concat()).with_context(|| format!("{name} is unchanged"))?
+    } else {
+        report.concat()
+    };
+    let chart_path = settings.out.with_file_name(chart_link);
+    for (path, content) in [(&settings.out, page), (&chart_path, chart)] {
+        fs::write(path, content).with_context(|| format!("{} can't be written", path.display()))?;
         eprintln!("wrote {}", path.display());
     }
     Ok(())
 }
 
-fn head(machine: &Machine, build: Option<&Build>, rounds: u32, outcomes: &[Outcome]) -> String {
-    let built = build.map_or_else(String::new, |Build { commit, command }| {
-        format!(" BBQ was built with `{command}` from commit `{commit:.12}`.")
-    });
-    let figures = match rounds {
-        1 => "Each figure is from one run, so small differences mean nothing.".to_owned(),
-        _ => {
-            let ranges = outcomes.iter().filter_map(Outcome::speed).map(|speed| speed.high / speed.low - 1.0);
-            format!(
-                "Each figure is the median of {rounds} alternating runs. The rates of one row differed by up to {:.0} %.",
-                ranges.fold(0.0, f64::max) * 100.0
-            )
-        }
+/// Returns `page` with `content` between `<!-- generated:SECTION -->` and the next `<!-- end -->`.
+fn replace_section(page: &str, section: &str, content: &str) -> Result<String> {
+    const END: &str = "<!-- end -->\n";
+    let begin = format!("<!-- generated:{section} -->\n");
+    let missing = || format!("the page needs the line {}, and later {}", begin.trim_end(), END.trim_end());
+    let (before, rest) = page.split_once(begin.as_str()).with_context(missing)?;
+    let (_, after) = rest.split_once(END).with_context(missing)?;
+    Ok([before, begin.as_str(), content, END, after].concat())
+}
+
+/// The line that names the command, the date, the build, the runs and the machine.
+fn origin(
+    settings: &Settings,
+    machine: &Machine,
+    build: Option<&Build>,
+    rounds: u32,
+    outcomes: &[Outcome],
+) -> String {
+    let built = match build {
+        Some(Build { commit, command }) => format!("`{command}` at commit `{commit:.12}`"),
+        None => "an unknown build".to_owned(),
     };
+    let seconds = settings.seconds;
+    let runs = if rounds == 1 {
+        format!("One run of {seconds} s")
+    } else {
+        let ranges = outcomes.iter().filter_map(Outcome::speed).map(|speed| speed.high / speed.low - 1.0);
+        let percent = ranges.fold(0.0, f64::max) * 100.0;
+        format!("Medians of {rounds} runs of {seconds} s, whose rates differ by up to {percent:.0} %")
+    };
+    let Machine { processor, cores, memory_gib, kernel, file_system, date, .. } = machine;
     format!(
-        "`{}` wrote this page on {}.{built} Run it to get the figures for your machine.\n\n\
-         {figures}\n\
-         Connections are plaintext unless the name says TLS. \
-         Servers fsync before they confirm, unless the name says \"not durable\". \
-         Servers and clients share {} cores, and a loopback with an MTU of {} bytes.\n\n",
+        "`{}` on {date}, with {built}. {runs}. {processor}, {cores} cores, {memory_gib:.0} GiB, \
+         Linux {kernel}, {file_system}, fsync {} ms, MTU {}.\n\n",
         command(std::env::args().skip(1)),
-        machine.date,
-        machine.cores,
-        machine.mtu,
+        ms(machine.fsync_us),
+        grouped(machine.mtu.into()),
     )
 }
 
@@ -124,62 +147,11 @@ fn failures(settings: &Settings, outcomes: &[Outcome]) -> String {
             _ = writeln!(text, "- {name} ({case}): {measured} measured, {failed} failed: {error}");
         }
     }
-    if text.is_empty() { text } else { format!("## Failed runs\n\n{text}\n") }
-}
-
-fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
-    let Settings { producers, consumers, window, seconds, .. } = settings;
-    let calls = settings.calls_in_flight();
-    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
-    let lead = grouped(LEAD_MAX as f64);
-    let has = |case| outcomes.iter().any(|outcome| outcome.case == case);
-    let mut text = format!(
-        "## How we measure\n\n\
-         - **Load.** {producers} producers and {consumers} consumers use one queue, each over its own loopback connection. \
-         Each holds up to {window} unconfirmed or unacked messages. Every publish is confirmed and every message acked. \
-         Producers wait when they are {lead} messages ahead, so a figure is a rate that both sides keep up.\n\
-         - **Runs** take {seconds} s, after a warm-up. Systems take turns, on new data directories in each \
-         round. Afterwards, the queue must hold exactly the messages that were not received.\n\
-         - **Messages a second** count from the first publish to the last ack that the server confirms.\n\
-         - **Bodies** are an 8-byte time stamp, then random bytes cut from a pool of 4 MiB at varying offsets. \
-         **Batches** hold up to 1 MiB, or less where the settings below say so.\n\
-         - **Server CPU** is the user and system time of all processes of all nodes. Kernel threads are not included.\n\
-         - **Clients** are in [benches/peers](../../benches/peers), all in Rust and with one driver. \
-         A slow client lowers its server's figures.\n"
-    );
-    if has(Case::Backlog) {
-        text += "- **The backlog** is published first. Consumers wait whenever the queue is down to it, so it keeps its \
-            size, and every message that they receive has waited behind it. **Peak memory** is the resident memory of \
-            the server's lasting processes, without the page cache.\n";
-    }
-    if has(Case::Awaited) {
-        _ = writeln!(
-            text,
-            "- **Awaited publishes** pass one message to the client library, {calls} at a time per producer: \
-             BBQ's client lets them share requests, and Redis's pipelines them."
-        );
-    }
-    if has(Case::Single) {
-        text += "- **Single requests** keep BBQ's client from sharing, so they show what one request costs. \
-            Consumers still read and ack in batches.\n";
-    }
-    if has(Case::Paced) {
-        text += "- **At a fixed rate** the producers take turns, so messages come evenly. \
-            **p50 and p99** are the time from sending a message to its arrival at a consumer.\n";
-    }
-    if has(Case::Paced) || has(Case::Awaited) || has(Case::Single) {
-        text += "- **Confirm** is the time from the start of a publish to its confirmation.\n";
-    }
-    if outcomes.iter().any(|outcome| outcome.nodes == Nodes::Three) {
-        text += "- **Three nodes** each keep every message, and clients connect to the leader. The nodes share the cores \
-            and the disk, so the figures show what replication costs. BBQ always uses TLS between nodes; the others \
-            use plaintext here.\n";
-    }
-    text + "\n`make bench-peers PEERS=--help` lists the other flags.\n\n"
+    if text.is_empty() { text } else { format!("### Failed runs\n\n{text}\n") }
 }
 
 fn versions(settings: &Settings, outcomes: &[Outcome]) -> String {
-    let mut text = "## Versions and settings\n\n| | version | settings |\n|---|---|---|\n".to_owned();
+    let mut text = "### Versions and settings\n\n| | version | settings |\n|---|---|---|\n".to_owned();
     for &system in System::value_variants() {
         if outcomes.iter().any(|outcome| outcome.system == system && !outcome.runs.is_empty()) {
             let version = settings.version(system).unwrap_or_else(|_| "unknown".to_owned());
@@ -218,15 +190,6 @@ fn how(system: System) -> &'static str {
     }
 }
 
-fn machine_of(machine: &Machine) -> String {
-    let Machine { processor, cores, memory_gib, kernel, file_system, .. } = machine;
-    format!(
-        "The machine: {processor}, {cores} cores, {memory_gib:.0} GiB, Linux {kernel}, {file_system}. \
-         Appending 4 KiB with an fdatasync takes {} ms (median).\n",
-        ms(machine.fsync_us),
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -235,5 +198,23 @@ mod tests {
     fn the_command_on_the_page_has_no_paths() {
         let arguments = "--bbq /a --rounds 7 --dir=/b".split(' ').map(str::to_owned);
         assert_eq!(command(arguments), "make bench-peers PEERS='--rounds 7'");
+    }
+
+    #[test]
+    fn only_the_named_section_is_replaced() {
+        let page = |second: &str| {
+            format!("<!-- generated:a -->\n1\n<!-- end -->\n<!-- generated:b -->\n{second}<!-- end -->\nz\n")
+        };
+        assert_eq!(replace_section(&page("old\n"), "b", "new\n").ok(), Some(page("new\n")));
+        assert!(replace_section(&page("old\n"), "c", "new\n").is_err());
+        assert!(replace_section("<!-- generated:a -->\nno end\n", "a", "new\n").is_err());
+    }
+
+    #[test]
+    fn the_published_page_has_both_sections() {
+        let page = include_str!("../../../docs/reference/performance.md");
+        for section in ["servers", "backlog"] {
+            assert!(replace_section(page, section, "").is_ok(), "{section}");
+        }
     }
 }

@@ -22,7 +22,7 @@ const LONGEST_US: u64 = 3_600_000_000;
 const DIGITS: u8 = 3;
 const POOL_BYTES: usize = 4 << 20;
 /// How many messages the producers may be ahead of the consumers.
-pub const LEAD_MAX: u64 = 10_000;
+const LEAD_MAX: u64 = 10_000;
 /// How often a producer or consumer looks whether the other side has caught up.
 const POLL: Duration = Duration::from_millis(1);
 

@@ -15,8 +15,8 @@ const PACKAGES: &str = include_str!("../../servers.txt");
 /// The Go module of NATS's server, as `path@version`.
 const NATS_MODULE: &str = include_str!("../../nats.txt");
 
-/// The directory of the project's own benchmark pages.
-pub const PUBLISHED_DIRECTORY: &str = "docs";
+/// The directory of the project's own pages.
+const PUBLISHED_DIRECTORY: &str = "docs";
 
 /// The flags.
 #[derive(Clone, Debug, Parser)]
@@ -76,8 +76,9 @@ pub struct Settings {
     /// The directory in which the packages of benches/servers.txt are installed
     #[arg(long)]
     pub servers: PathBuf,
-    /// The page to write, with its chart beside it; a page in docs/ needs a binary whose commit is known
-    #[arg(long, default_value = "docs/reference/benchmarks.md")]
+    /// The file to write, with its chart beside it; in a page of docs/, only a marked section is replaced, and
+    /// the binary's commit must be known
+    #[arg(long, default_value = "docs/reference/performance.md")]
     pub out: PathBuf,
 }
 
@@ -85,6 +86,11 @@ impl Settings {
     /// The directory below which every system keeps its data.
     pub fn directory(&self) -> PathBuf {
         self.dir.clone().unwrap_or_else(std::env::temp_dir)
+    }
+
+    /// Whether the results go into the project's own documentation.
+    pub fn is_published(&self) -> bool {
+        self.out.starts_with(PUBLISHED_DIRECTORY)
     }
 
     /// Whether the flags ask for this row.
@@ -98,7 +104,7 @@ impl Settings {
     }
 
     /// Single calls in flight for each producer.
-    pub fn calls_in_flight(&self) -> u16 {
+    fn calls_in_flight(&self) -> u16 {
         self.calls.min(self.window)
     }
 

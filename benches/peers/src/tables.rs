@@ -62,7 +62,7 @@ pub fn all(settings: &Settings, outcomes: &[Outcome]) -> String {
             Nodes::One => "× Redis",
             Nodes::Three => "× one Redis",
         };
-        _ = write!(text, "## {}\n\n| |", title(settings, first));
+        _ = write!(text, "### {}\n\n| |", title(settings, first));
         for column in columns {
             _ = write!(text, " {} | {ratio} |", column.head);
         }
@@ -86,7 +86,7 @@ pub fn all(settings: &Settings, outcomes: &[Outcome]) -> String {
 /// The table of [`Case::Backlog`]. It has many figures and few systems, so each system is a column.
 fn endurance(settings: &Settings, first: &Outcome, rows: &[Outcome]) -> String {
     let names: Vec<_> = rows.iter().map(|row| row.system.name()).collect();
-    let mut text = format!("## {}\n\n| | {} |\n", title(settings, first), names.join(" | "));
+    let mut text = format!("### {}\n\n| | {} |\n", title(settings, first), names.join(" | "));
     _ = writeln!(text, "|---|{}", "---:|".repeat(rows.len()));
     for column in ENDURANCE {
         let cells: Vec<_> = rows.iter().map(|row| column.cell(row)).collect();
