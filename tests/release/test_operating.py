@@ -1,4 +1,4 @@
-"""Checks promises of the pages on scaling, production, compatibility and tools."""
+"""Checks promises of the pages on scaling, configuration, upgrading and other languages."""
 
 from contextlib import closing
 from dataclasses import replace

@@ -2,12 +2,14 @@
 
 import base64
 import json
+import re
 import time
 from datetime import UTC, datetime, timedelta
 from urllib.request import ProxyHandler, Request, build_opener
 
 import grpc
 from bbq_client import Profile, proto
+from conftest import blocks
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -59,6 +61,19 @@ def create_client_ca(shell):
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     )
     shell.run("chmod 600 *.pem *.key")
+
+
+def test_an_applications_token_works_only_for_its_queue_and_until_it_is_revoked(shell):
+    create, use, printed, revoke, refusal = blocks("operations/security.md")
+    shell.serve()
+    shell.run(create)
+    # The application has neither the data directory nor the admin's profile.
+    shell.run("mkdir application; mv ca.pem mailer.token application")
+    application = "cd application; exec 2>&1\n" + use.replace("localhost:6789", shell.address)
+    assert shell.attempt(application).stdout == printed
+    [token] = (token for token in shell.json("bbq token list") if token["name"] == "mailer")
+    shell.run(re.sub("[0-9a-f]{12}", token["id"], revoke))
+    assert shell.attempt(application).stdout == refusal
 
 
 def test_an_idle_stream_ends_when_the_key_of_its_jwt_is_withdrawn(shell):
