@@ -51,14 +51,15 @@ def saved_countdown_ms(shell):
     return int(path.read_text().split()[3]) if path.exists() else -1
 
 
-def assert_max_in_flight_needs_version_19(shell, version):
-    update = "bbq queue update backlog --max-in-flight 2"
-    if version >= 19:
+def assert_rate_per_key_needs_version_24(shell, version):
+    update = "bbq queue update backlog --rate-per-key 2/s"
+    if version >= 24:
         shell.run(update)
     else:
         shell.run(f"! {update}")
     [queue] = shell.json("bbq queue show backlog")
-    assert queue["settings"].get("max_in_flight") == (2 if version >= 19 else None)
+    rate = {"messages": 2, "period": "1s", "burst": 1}
+    assert queue["settings"].get("rate_limit_per_key") == (rate if version >= 24 else None)
 
 
 def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
@@ -68,7 +69,7 @@ def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
     application = start_application(shell, "node-1")
     for node in NODES:
         assert cluster_version(shell) == old
-        assert_max_in_flight_needs_version_19(shell, old)
+        assert_rate_per_key_needs_version_24(shell, old)
         cluster.stop(node)
         cluster.start(node, BINARY)
         cluster.wait_until_healthy()
@@ -77,7 +78,7 @@ def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
             cluster.make_leader(leader)
             application.goes_on()
     eventually("the cluster version to rise", lambda: cluster_version(shell) == new)
-    assert_max_in_flight_needs_version_19(shell, new)
+    assert_rate_per_key_needs_version_24(shell, new)
     application.handled_each_message_once()
     assert_backlog(shell)
     cluster.stop_and_check()
@@ -97,14 +98,14 @@ def test_a_standalone_server_can_go_back_until_its_version_rises_and_then_by_a_b
         server = shell.serve(f"'{binary}' serve {PATIENT} {flags}", port=port)
         application.goes_on()
         assert cluster_version(shell) == old
-        assert_max_in_flight_needs_version_19(shell, old)
+        assert_rate_per_key_needs_version_24(shell, old)
         if new > old and flags == short:
             eventually("a saved countdown", lambda: saved_countdown_ms(shell) >= 2000)
     if new > old:
         eventually("the countdown to start again after the rollback", lambda: saved_countdown_ms(shell) == 0)
     shell.run(finalization)
     assert cluster_version(shell) == new
-    assert_max_in_flight_needs_version_19(shell, new)
+    assert_rate_per_key_needs_version_24(shell, new)
     application.goes_on()
     application.handled_each_message_once()
     assert_backlog(shell)
