@@ -1,11 +1,13 @@
-"""Follows the documented ways to get data back: a restore, the offline commands as root, and a rescue."""
+"""Follows the documented ways to get data back: a restore, a salvage, commands as root, and a rescue."""
 
 import os
 import signal
 import tempfile
 
-from cluster import Cluster, serve_as_cluster
+from conftest import blocks
 from launcher import eventually
+
+from cluster import Cluster, serve_as_cluster
 
 NOBODY = 65534
 
@@ -22,6 +24,21 @@ def test_clients_keep_their_ca_and_token_after_a_restore_with_the_saved_key(shel
     assert shell.run("bbq subscribe jobs --count 1") == "hello\n"
 
 
+def test_a_server_that_lost_its_journal_is_checked_and_salvaged(shell):
+    check, salvage, _ = blocks("operations/recovery.md")
+    server = shell.serve()
+    shell.run("bbq queue create jobs; bbq publish jobs hello")
+    assert server.stop(signal.SIGTERM) == 0
+    shell.run("rm bbq-data/journal/*.seg")
+
+    checked = shell.attempt(check)
+    assert checked.returncode == 1 and "bbq salvage" in checked.stdout + checked.stderr
+    shell.run(salvage)
+    shell.run("rm -r bbq-data; bbq restore salvaged.backup --data-dir bbq-data; bbq check bbq-data")
+    shell.serve()
+    assert shell.run("bbq subscribe jobs --count 1") == "hello\n"
+
+
 def test_root_works_on_a_data_directory_as_its_owner(shell):
     assert os.geteuid() == 0, "this test needs root, because it changes the owner of files"
     server = shell.serve()
@@ -29,7 +46,7 @@ def test_root_works_on_a_data_directory_as_its_owner(shell):
     server.stop()
     serve_as_cluster(shell).stop()
     # As under systemd, only root may enter the parent directory.
-    shell.run(f"chmod 700 .; mkdir -m 1777 open; mkdir restored service open/planted")
+    shell.run("chmod 700 .; mkdir -m 1777 open; mkdir restored service open/planted")
     shell.run(f"chown -R {NOBODY}:{NOBODY} bbq-data restored service open/*")
     restores = (f"restore backup --keep-tokens --data-dir {target}" for target in ("restored", "service/new"))
     for command in ("check bbq-data", "cluster force-new bbq-data", *restores):

@@ -44,7 +44,7 @@ async fn each_alert_has_a_passing_promtool_test() {
     let directory = bbq_harness::root().join("deploy/prometheus");
     let copy = tempfile::tempdir().unwrap();
     std::fs::write(copy.path().join("rules.yaml"), &rules).unwrap();
-    let config = block(&page("docs/operations/running.md"), "prometheus");
+    let config = block(&page("docs/operations/monitoring.md"), "prometheus");
     std::fs::write(copy.path().join("prometheus.yml"), config).unwrap();
     promtool(&["check", "config", "prometheus.yml"], copy.path()).await;
     promtool(&["test", "rules", "rules_test.yaml"], &directory).await;
