@@ -1,4 +1,6 @@
-// The Go programs of the guides. With a server running: go run -C examples/guides ./retry
+// The Go programs of the guides. Beside a running server:
+//
+//	BBQ_PROFILE=$PWD/bbq-data/client.toml go run -C examples/guides ./retry
 module bbq.internal/examples/guides
 
 go 1.27.0
