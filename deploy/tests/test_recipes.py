@@ -12,12 +12,12 @@ from kube import README, guide, restricted
 from launcher import eventually
 from pages import ROOT, blocks
 
-AUTOSCALING = blocks("docs/operations/running.md", section="Autoscaling")
+AUTOSCALING = blocks("docs/operations/monitoring.md", section="Autoscaling")
 
 
 def deploy_task_worker(namespace):
     """The Deployment of the guide for tasks, with the variable for KEDA, and scaled to zero."""
-    (text,) = blocks("docs/guides/tasks-in-production.md", section="Run the worker", language="yaml")
+    (text,) = blocks("docs/guides/tasks.md", section="Run the worker", language="yaml")
     pod = restricted(yaml.safe_load(text))
     pod["containers"][0]["env"] += yaml.safe_load(AUTOSCALING[1])
     labels = {"app": "worker"}

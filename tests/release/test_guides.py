@@ -1,13 +1,15 @@
-"""Runs the blocks of the tutorial and of the outbox guide, as they are printed."""
+"""Runs the blocks of the tutorial and of the outbox guide, as they are printed, and the outbox's relay in Go."""
 
 import json
 import signal
 
 import pytest
 from conftest import blocks, build_go
+from guide_programs import PROGRAMS
 from launcher import eventually
 
-TABLE, INSERT, STORE_PY, STORE_GO, RELAY_PY, RELAY_GO = blocks("guides/outbox.md")
+TABLE, INSERT, STORE_PY, STORE_GO, RELAY_PY = blocks("guides/outbox.md")
+RELAY_GO = (PROGRAMS / "outbox/main.go").read_text()
 
 
 def test_the_tutorial_ends_with_a_deployed_worker(shell):

@@ -1,131 +1,33 @@
-"""Runs the programs of the guides against a server of their own, and compares their output with the page's.
-
-An example is the program in Python, the same in TypeScript and perhaps in Go, and then what they print.
-Three guides differ: that of tasks has a separate worker, the testing guide shows test files with their runners'
-reports, and test_django.py runs Django's.
-"""
+"""Runs the blocks of the guides for tasks and for testing, and the programs that those guides link to."""
 
 import json
-import os
 import re
 import shlex
 import signal
-import subprocess
-from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 from bbq_client import Client
-from conftest import ROOT, blocks, build_go
+from conftest import ROOT, blocks
+from guide_programs import PROGRAMS, compile_typescript
 from launcher import TIMEOUT, eventually
-from pages import parse
 
-GUIDES = ROOT / "docs/guides"
-INDEX = GUIDES / "README.md"
-LISTED = [GUIDES / name for name in re.findall(r"\]\(([\w-]+\.md)\) \|$", INDEX.read_text(), re.MULTILINE)]
-PAGES = [page for page in LISTED if page.stem not in ("django", "tasks", "testing")]
-# Where clients/typescript/conformance/prepare builds the client.
-TYPESCRIPT_CLIENT = (
-    Path(os.environ.get("BBQ_CLIENTS_TARGET", ROOT / "target/clients")).resolve() / "typescript"
+PYTHON_TESTS, PYTEST_REPORT, TASK_TESTS = blocks("guides/testing.md")
+MAILS_PY, WORKER_COMMAND, SIGNUP_PY, SIGNUP_OUTPUT, UNIT, POD, SYNC_COMMAND, RECORDS = blocks(
+    "guides/tasks.md"
 )
-
-
-class Example(NamedTuple):
-    name: str
-    python: str
-    typescript: str
-    go: str | None
-    output: str
-
-
-def examples(page):
-    found, programs = [], {}
-    for block in parse(page):
-        if block.language != "text":
-            programs[block.language] = block.text
-            continue
-        name = f"{page.stem}-{len(found) + 1}"
-        found.append(Example(name, programs["python"], programs["ts"], programs.get("go"), block.text))
-        programs = {}
-    return found
-
-
-EXAMPLES = [example for page in PAGES for example in examples(page)]
-each_example = pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.name)
-PYTHON_TESTS, PYTEST_REPORT, TYPESCRIPT_TESTS, NODE_REPORT = blocks("guides/testing.md")
-MAILS_PY, WORKER_COMMAND, SIGNUP_PY, MAILS_TS, WORKER_TS, SIGNUP_TS, SIGNUP_OUTPUT = blocks("guides/tasks.md")
-PUBLISH_TASK, SCHEDULE_FILE, APPLY_SCHEDULE, TASK_TESTS = blocks("reference/tasks.md")
-UNIT, POD, SYNC_COMMAND, RECORDS, SENTRY_PY = blocks("guides/tasks-in-production.md")
-
-
-def test_each_page_with_a_typescript_example_is_in_the_index():
-    assert set(LISTED) >= {
-        page for page in GUIDES.glob("*.md") if "<!-- test:guide -->\n```ts\n" in page.read_text()
-    }
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_all_blocks_of_a_guide_belong_to_examples(page):
-    found = parse(page)
-    assert re.fullmatch("(python ts (go )?text )+", "".join(f"{block.language} " for block in found))
-    assert all(block.marker == "guide" for block in found)
-
-
-class Compiled(NamedTuple):
-    directory: Path
-    tsc: subprocess.CompletedProcess
+PUBLISH_TASK, SCHEDULE_FILE, APPLY_SCHEDULE = blocks("reference/tasks.md")
+SENTRY_PY = (PROGRAMS / "tasks/with_sentry.py").read_text()
 
 
 @pytest.fixture(scope="module")
 def compiled(tmp_path_factory):
-    """Compiles all TypeScript programs in one run. tsc writes them despite a type error, so that fails only one test."""
-    directory = tmp_path_factory.mktemp("typescript")
-    (directory / "node_modules").mkdir()
-    (directory / "node_modules/bbq-client").symlink_to(TYPESCRIPT_CLIENT)
-    (directory / "node_modules/@types").symlink_to(TYPESCRIPT_CLIENT / "node_modules/@types")
-    programs = {f"{example.name}.mts": example.typescript for example in EXAMPLES} | {
-        "ship.test.mts": TYPESCRIPT_TESTS
-    }
-    programs |= {"mails.mts": MAILS_TS, "worker.mts": WORKER_TS, "signup.mts": SIGNUP_TS}
-    for name, text in programs.items():
-        (directory / name).write_text(text)
-    options = "--strict --noUncheckedIndexedAccess --verbatimModuleSyntax --skipLibCheck --types node --target es2022 --module nodenext"
-    command = [TYPESCRIPT_CLIENT / "node_modules/.bin/tsc", *options.split(), *programs]
-    return Compiled(
-        directory, subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=TIMEOUT)
-    )
+    paths = [*PROGRAMS.glob("tasks/*.mts"), *PROGRAMS.glob("testing/*.mts")]
+    programs = {path.name: path.read_text() for path in paths}
+    return compile_typescript(tmp_path_factory.mktemp("typescript"), programs)
 
 
 def test_the_typescript_programs_have_no_type_errors(compiled):
     assert compiled.tsc.returncode == 0, compiled.tsc.stdout + compiled.tsc.stderr
-
-
-@each_example
-def test_the_python_program_prints_what_its_guide_says(shell, example, capfd):
-    shell.serve()
-    (shell.directory / "program.py").write_text(example.python)
-    assert shell.run("exec python program.py") == example.output
-    # A worker that fails in its thread doesn't change the exit status.
-    assert "Exception in thread" not in capfd.readouterr().err
-
-
-@each_example
-def test_the_typescript_program_prints_what_its_guide_says(shell, example, compiled):
-    shell.serve()
-    program = compiled.directory / f"{example.name}.mjs"
-    assert shell.run(f"exec node {shlex.quote(str(program))}") == example.output
-
-
-@pytest.fixture(scope="module")
-def go_binaries(tmp_path_factory):
-    programs = {example.name: example.go for example in EXAMPLES if example.go}
-    return build_go(tmp_path_factory.mktemp("go"), programs)
-
-
-@pytest.mark.parametrize("example", [it for it in EXAMPLES if it.go], ids=lambda example: example.name)
-def test_the_go_program_prints_what_its_guide_says(shell, example, go_binaries):
-    shell.serve()
-    assert shell.run(f"exec '{go_binaries[example.name]}'") == example.output
 
 
 def test_pytest_reports_what_the_testing_guide_says(shell):
@@ -135,11 +37,16 @@ def test_pytest_reports_what_the_testing_guide_says(shell):
     assert re.findall(r"^\S+::\w+ \w+", report, re.MULTILINE) == PYTEST_REPORT.splitlines()
 
 
-def test_node_reports_what_the_testing_guide_says(shell, compiled):
+def test_node_passes_the_typescript_tests_of_the_testing_guide(shell, compiled):
     report = shell.run(
         f"exec node --test --test-reporter=spec {shlex.quote(str(compiled.directory / 'ship.test.mjs'))}"
     )
-    assert re.findall(r"^(.*) \([\d.]+ms\)$", report, re.MULTILINE) == NODE_REPORT.splitlines()
+    assert re.findall(r"^(.*) \([\d.]+ms\)$", report, re.MULTILINE) == [
+        "✔ a paid order is shipped",
+        "✔ an unpaid order waits",
+        "✔ a malformed order is not retried",
+        "✔ an order passes through a worker",
+    ]
 
 
 @pytest.fixture(params=["python", "typescript"])
@@ -171,7 +78,7 @@ def test_the_command_line_and_a_schedule_call_a_task(shell, task_worker):
 
 
 @pytest.mark.parametrize("page", ["guides/tasks.md", "../clients/python/README.md"])
-def test_the_first_task_of_a_page_passes_the_tests_of_the_reference_without_a_server(shell, page):
+def test_the_first_task_of_a_page_passes_the_tests_of_the_testing_guide_without_a_server(shell, page):
     (shell.directory / "mails.py").write_text(blocks(page)[0])
     (shell.directory / "test_mails.py").write_text(TASK_TESTS)
     assert "2 passed" in shell.run("exec python -m pytest")

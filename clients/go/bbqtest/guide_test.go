@@ -1,6 +1,6 @@
 package bbqtest_test
 
-// The examples of docs/guides/testing.md, exactly as they are printed there.
+// A copy of examples/guides/testing/ship_test.go, which docs/guides/testing.md links to.
 
 import (
 	"context"
@@ -42,17 +42,16 @@ func TestAnOrderIsStored(t *testing.T) {
 	}
 }
 
-func TestTheGuidePrintsTheseExamples(t *testing.T) {
-	guide, err := os.ReadFile("../../../docs/guides/testing.md")
+func TestTheGuideHasTheseExamples(t *testing.T) {
+	example, err := os.ReadFile("../../../examples/guides/testing/ship_test.go")
 	own, ownErr := os.ReadFile("guide_test.go")
-	blocks := strings.Split(string(guide), "```go\n")[1:]
-	if err != nil || ownErr != nil || len(blocks) != 2 {
-		t.Fatal(err, ownErr, len(blocks))
+	_, code, _ := strings.Cut(string(example), "\n)\n") // Skips the imports.
+	tests := strings.Count(code, "\nfunc Test")
+	if err != nil || ownErr != nil || tests != 2 {
+		t.Fatal(err, ownErr, tests)
 	}
-	for _, block := range blocks {
-		if code, _, _ := strings.Cut(block, "```"); !strings.Contains(string(own), code) {
-			t.Error(code)
-		}
+	if !strings.Contains(string(own), code) {
+		t.Error(code)
 	}
 }
 
