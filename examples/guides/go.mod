@@ -9,11 +9,12 @@ replace bbq.internal/client => ../../clients/go
 
 require (
 	bbq.internal/client v0.1.0
+	connectrpc.com/connect/v2 v2.2.0
 	github.com/jackc/pgx/v5 v5.14.1
+	github.com/quic-go/quic-go v0.67.0
 )
 
 require (
-	connectrpc.com/connect/v2 v2.2.0 // indirect
 	github.com/BurntSushi/toml v1.6.0 // indirect
 	github.com/coder/websocket v1.8.17 // indirect
 	github.com/go-logr/logr v1.4.4 // indirect
@@ -21,7 +22,6 @@ require (
 	github.com/jackc/pgpassfile v1.0.0 // indirect
 	github.com/jackc/pgservicefile v0.0.0-20240606120523-5a60cdf6a761 // indirect
 	github.com/quic-go/qpack v0.6.0 // indirect
-	github.com/quic-go/quic-go v0.67.0 // indirect
 	go.opentelemetry.io/auto/sdk v1.1.0 // indirect
 	go.opentelemetry.io/otel v1.33.0 // indirect
 	go.opentelemetry.io/otel/metric v1.33.0 // indirect

@@ -13,8 +13,8 @@ from contextlib import contextmanager
 import pytest
 from bbq_client import Profile
 from cluster import NODES, Cluster
-from conftest import ROOT, Shell, blocks
-from generated_workers import build_go, start_envoy
+from conftest import ROOT, Shell
+from generated_workers import JSON_PYTHON, build_go, start_envoy
 from launcher import HOST, TIMEOUT
 
 PROGRAMS = ROOT / "tests/release/http_clients"
@@ -142,8 +142,7 @@ def test_envoy_passes_json_from_an_http1_client(site, queue, configuration):
 
 
 def test_the_python_program_of_the_json_guide_prints_hello(site):
-    *_, program = blocks("guides/json.md")
-    (site.directory / "guide.py").write_text(program.replace("6789", str(NODES[1])))
+    (site.directory / "guide.py").write_text(JSON_PYTHON.replace("6789", str(NODES[1])))
     site.run("bbq queue create jobs")
     assert site.run("python guide.py") == "hello\n"
     assert_empty(site, "jobs")

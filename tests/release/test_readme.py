@@ -1,11 +1,13 @@
-"""Checks the README's excerpt of the API, and runs its calls, its generated client, and the guide to JSON."""
+"""Checks the README's excerpt of the API, and runs its calls, its generated client, and the worker on JSON."""
 
 import os
 import re
 import shutil
 import subprocess
 
+from bbq_client import Profile
 from conftest import ROOT, blocks
+from generated_workers import JSON_CURL
 from launcher import eventually
 
 SERVICE, GRPCURL, GENERATE, CLIENT, TASK, WORKER_COMMAND = blocks("../README.md")
@@ -51,10 +53,14 @@ def test_a_generated_client_acks_what_buf_grpcurl_and_curl_have_published(shell)
 
 def test_the_json_worker_acks_a_backlog_and_nacks_a_failed_job(shell):
     shell.serve()
-    publish, worker, _ = blocks("guides/json.md")
-    publish = publish.replace("localhost:6789", shell.address.replace("127.0.0.1", "localhost"))
-    backlog = "for body in bad one two; do bbq publish jobs $body; done\n"
-    (shell.directory / "worker").write_text(publish + backlog + worker.replace("cat; echo;", "grep -v bad;"))
+    address = shell.address.replace("127.0.0.1", "localhost")
+    shell.environment["TOKEN"] = Profile.load(shell.directory / "bbq-data/client.toml").token
+    shell.run("bbq queue create jobs")
+    assert shell(JSON_CURL.replace("localhost:6789", address)) == '{"results":[{"sequence":"1"}]}'
+    shell.run("bbq publish jobs bad one two")
+    worker = (ROOT / "examples/guides/other-languages/worker.sh").read_text()
+    worker = worker.replace("localhost:6789", address).replace("cat; echo;", "grep -v bad;")
+    (shell.directory / "worker").write_text(worker)
     shell.start("exec bash worker", until="hello\none\ntwo\n")
     eventually(
         "the acks",

@@ -1,18 +1,30 @@
-//! Runs the session in docs/guides/tools.md verbatim, with `grpcurl` and with `buf curl`.
+//! Runs the guide's commands for `grpcurl` and `buf curl`, and the script that calls every method with each.
 
 use bbq_harness::Process;
 use bbq_harness::pages::{Block, DocShell, blocks, page, tool};
 use serde_json::Value;
 use tokio::process::Command;
 
-/// The methods that the session calls, `package.Service/Method`.
+const GUIDE: &str = "docs/guides/other-languages.md";
+const SCRIPT: &str = "examples/guides/other-languages/every-method.sh";
+
+/// The script's setup, with `tool` as its argument, and then one block for each `## heading`.
+fn sections(tool: &str) -> Vec<Block> {
+    let script = format!("Setup\nset -- {tool}\n{}", page(SCRIPT));
+    let block = |section: &str| {
+        let (heading, text) = section.split_once('\n').unwrap();
+        Block { heading: heading.to_owned(), marker: String::new(), text: text.to_owned() }
+    };
+    script.split("\n## ").map(block).collect()
+}
+
+/// The methods that the script calls, `package.Service/Method`.
 fn calls() -> Vec<String> {
-    let blocks = blocks(&page("docs/guides/tools.md"), "session");
     let called = |line: &str| {
         let (_, rest) = line.split_once("./call ")?;
         rest.split(' ').next().map(ToOwned::to_owned)
     };
-    blocks.iter().flat_map(|block| block.text.lines().filter_map(called).collect::<Vec<_>>()).collect()
+    page(SCRIPT).lines().filter_map(called).collect()
 }
 
 /// All methods that the proto files declare.
@@ -162,9 +174,8 @@ fn check_section(transport: &str, heading: &str, printed: &str) {
 
 async fn run_session(tool: &str, transport: &str) {
     let shell = DocShell::start().await;
-    let page = page("docs/guides/tools.md");
-    let mut session: Vec<Block> = blocks(&page, tool);
-    session.extend(blocks(&page, "session"));
+    let mut session = blocks(&page(GUIDE), tool);
+    session.extend(sections(tool));
     let printed = shell.run_blocks(&session, &[tool]).await;
     assert!(printed[0].1.contains("Publish"), "{tool} lists the methods: {printed:?}");
     for (heading, printed) in &printed[2..] {

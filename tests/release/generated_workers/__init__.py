@@ -1,6 +1,6 @@
 """Builds the workers of the README and of docs/guides/other-languages.md, and starts Envoy for them.
 
-A worker differs from its page only in the job, in taking its address, queue and name from the environment, and in using
+A worker differs from its original only in the job, in taking its address, queue and name from the environment, and in using
 no TLS if SCHEME is `http`, as Envoy's listener requires. The Go worker uses HTTP/2 there, and if TCP_ONLY is set.
 """
 
@@ -17,7 +17,8 @@ from launcher import HOST, free_port
 
 HERE = Path(__file__).parent
 (PYTHON,) = (block for block in blocks("../README.md") if "QueueServiceStub" in block)
-RUBY, RUN_RUBY, GO, GO_TEMPLATE, BUILD_GO, RUBY_PUBLISHER, GO_DIAL = blocks("guides/other-languages.md")
+RUBY = (ROOT / "examples/guides/other-languages/jobs.rb").read_text()
+RUN_RUBY, BUILD_GO, RUBY_PUBLISHER, JSON_PYTHON, JSON_CURL = blocks("guides/other-languages.md")
 (RUBY_SESSION,) = pages.blocks("docs/guides/other-languages.md", "worker ruby")
 EXAMPLES = ROOT / "clients/examples"
 PING_OPTION = re.compile(r'"(grpc\.[\w.]*(?:keepalive|ping)\w*)"(?:,| =>) (\d+)')
@@ -117,16 +118,6 @@ def _go_module(parent):
     """Builds the worker by the guide's recipe, in an empty directory and once for all tests."""
     directory = parent / "go-worker"
     directory.mkdir()
-    replacements = {
-        "_, failure := os.Stdout.Write(": "failure := job(",
-        "SubscribeRequest{": 'SubscribeRequest{ConsumerName: os.Getenv("WORKER"), ',
-        "Transport: transport": "Transport: forRoute(transport)",
-        '"https://': 'os.Getenv("SCHEME")+"://"+"',
-    }
-    (directory / "worker.go").write_text(_with_variables(_replace(GO, replacements), 'os.Getenv("{}")'))
-    (directory / "dial.go").write_text(GO_DIAL)
-    (directory / "buf.gen.yaml").write_text(GO_TEMPLATE)
-    shutil.copy(HERE / "job.go", directory)
     # The recipe takes the newest dependencies. The test takes the recent ones of the Go client's tracing tests.
     pinned = {
         "go mod init": 'cp "$CHECKOUT"/clients/go/conformance/tracing/go.[ms]* .\n'
@@ -134,6 +125,17 @@ def _go_module(parent):
         "go get -tool": "go mod edit -tool",
     }
     _run_go(_replace(BUILD_GO, pinned), directory)
+
+    replacements = {
+        "_, failure := os.Stdout.Write(": "failure := job(",
+        "SubscribeRequest{": 'SubscribeRequest{ConsumerName: os.Getenv("WORKER"), ',
+        "Transport: transport": "Transport: forRoute(transport)",
+        '"https://': 'os.Getenv("SCHEME")+"://"+"',
+    }
+    worker = directory / "worker.go"
+    worker.write_text(_with_variables(_replace(worker.read_text(), replacements), 'os.Getenv("{}")'))
+    shutil.copy(HERE / "job.go", directory)
+    _run_go("go build", directory)
     return directory
 
 
