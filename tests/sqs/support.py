@@ -36,6 +36,13 @@ def doc_block(name):
     return blocks("docs/guides/sqs.md", name)[0]
 
 
+def linked_example(path):
+    """The text of a file in clients/, to which docs/guides/sqs.md must link."""
+    path = f"tests/sqs/clients/{path}"
+    assert f"{path})" in (ROOT / "docs/guides/sqs.md").read_text(), f"the guide has no link to {path}"
+    return (ROOT / path).read_text()
+
+
 class Node(Server):
     """A server. Node 0 has the documentation's ports, and each further one adds 10 to them."""
 

@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from support import ProgramTest, doc_block
+from support import ProgramTest, linked_example
 
 
 class AwsSdkV2(ProgramTest):
@@ -13,7 +13,7 @@ class AwsSdkV2(ProgramTest):
         shutil.copy(Path(__file__).with_name("scenarios.mjs"), self.directory)
 
     def test_the_documented_program_gets_its_message(self):
-        (self.directory / "example.mjs").write_text(doc_block("aws-sdk-v2"))
+        (self.directory / "example.mjs").write_text(linked_example("aws-sdk-v2/example.mjs"))
         self.assertIn("hello", self.execute("node", "example.mjs").splitlines())
 
     def test_carriage_returns_and_markup_survive_xml(self):

@@ -3,7 +3,7 @@
 import json
 
 from pages import Shell
-from support import ProgramTest, doc_block
+from support import ProgramTest, linked_example
 
 
 class AwsCli(ProgramTest):
@@ -13,7 +13,10 @@ class AwsCli(ProgramTest):
         return output if status else json.loads(output or "{}")
 
     def test_the_documented_commands_send_and_receive(self):
-        self.assertIn('"Body": "hello"', Shell(self.directory, self.environment).run(doc_block("awscli")))
+        self.assertIn(
+            '"Body": "hello"',
+            Shell(self.directory, self.environment).run(linked_example("awscli/example.sh")),
+        )
 
     def test_a_queue_is_created_changed_tagged_and_deleted(self):
         url = self.sqs("create-queue", "--queue-name", "orders", "--tags", "team=shop")["QueueUrl"]

@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from support import ProgramTest, doc_block
+from support import ProgramTest, linked_example
 
 
 class OpenTofu(ProgramTest):
@@ -13,7 +13,7 @@ class OpenTofu(ProgramTest):
         return self.execute(self.work / "conda/bin/tofu", *arguments, "-no-color", timeout=600)
 
     def test_the_plan_after_an_apply_is_empty_and_destroy_removes_the_queues(self):
-        (self.directory / "main.tf").write_text(doc_block("opentofu"))
+        (self.directory / "main.tf").write_text(linked_example("opentofu/example.tf"))
         shutil.copy(Path(__file__).with_name("queues.tf"), self.directory)
         self.tofu("init", f"-plugin-dir={self.work}/conda/plugins")
 

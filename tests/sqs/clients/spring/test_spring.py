@@ -2,12 +2,12 @@
 
 import re
 
-from support import ProgramTest, doc_block
+from support import ProgramTest, linked_example
 
 
 class Spring(ProgramTest):
     def test_listeners_create_their_queues_get_binary_headers_and_keep_the_order_after_a_failure(self):
-        (self.directory / "application.properties").write_text(doc_block("spring"))
+        (self.directory / "application.properties").write_text(linked_example("spring/example.properties"))
         classes = f"{self.work}/target/classes:{self.work}/target/dependency/*"
         application = self.start("java", "-XX:TieredStopAtLevel=1", "-cp", classes, "example.Application")
 

@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from support import ProgramTest, doc_block
+from support import ProgramTest, linked_example
 
 
 class SqsConsumer(ProgramTest):
@@ -13,7 +13,7 @@ class SqsConsumer(ProgramTest):
         shutil.copy(Path(__file__).with_name("scenarios.mjs"), self.directory)
 
     def test_the_documented_consumer_handles_and_deletes_a_message(self):
-        (self.directory / "example.mjs").write_text(doc_block("sqs-consumer"))
+        (self.directory / "example.mjs").write_text(linked_example("sqs-consumer/example.mjs"))
         self.execute("node", "scenarios.mjs", "send")
         self.start("node", "example.mjs").wait_for_output("hello\n")
         self.execute("node", "scenarios.mjs", "drained")

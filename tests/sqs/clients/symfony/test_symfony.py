@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
-from support import ProgramTest, doc_block
+from support import ProgramTest, linked_example
 
 
 class Symfony(ProgramTest):
     def scenario(self, name):
-        (self.directory / ".env").write_text(doc_block("symfony"))
+        (self.directory / ".env").write_text(linked_example("symfony/example.env"))
         return self.execute("php", Path(__file__).with_name("scenarios.php"), name).splitlines()
 
     def test_the_transport_creates_its_queue_and_both_ack_and_reject_delete(self):
