@@ -39,18 +39,19 @@ test("dead letters show their reason, and a retry returns them to their source",
 test("the selected messages are deleted, and those that match a filter", async () => {
   await createQueue("sorted-out");
   const of = (kind) => ({ body: kind, attributes: { kind } });
-  await publish("sorted-out", of("a"), of("a"), of("b"), of("b"), of("c"));
+  await publish("sorted-out", of("a"), of("a"), of("b"), of("b"), of("c"), of("b"));
   await open("/queues/sorted-out", async (page) => {
     for (const number of [1, 5]) await page.getByLabel(`Select message ${number}`).check();
     await button(page, "Delete 2 selected").click();
     await button(page.getByRole("dialog"), "Delete").click();
     await waitForStatus(page, "Deleted 2 messages.");
-    assert.deepEqual(await bodies("sorted-out"), ["a", "b", "b"]);
+    assert.deepEqual(await bodies("sorted-out"), ["a", "b", "b", "b"]);
     await page.getByRole("searchbox", { name: "attributes" }).fill("kind=b");
     await page.keyboard.press("Enter");
     await button(page, "Delete all that match").click();
     await button(page.getByRole("dialog", { name: "Delete all messages with kind=b?" }), "Delete").click();
-    await waitForStatus(page, "Deleted 2 messages.");
+    // The counts differ, because the first notice stays until the next render.
+    await waitForStatus(page, "Deleted 3 messages.");
     assert.deepEqual(await bodies("sorted-out"), ["a"]);
   });
 });

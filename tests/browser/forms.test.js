@@ -64,16 +64,14 @@ test("each field's own text reads back as the same value", async () => {
   const before = await settingsOf("retyped");
   await open("/queues/retyped/settings", async (page) => {
     for (const field of Object.keys(ODD_SETTINGS).slice(1)) {
-      await openSetting(
-        page,
-        field.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`),
-      );
+      const setting = field.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+      await openSetting(page, setting);
       await dialogOf(page).waitFor();
       for (const input of await dialogOf(page).getByRole("textbox").all()) {
         await input.fill(`${await input.inputValue()} `);
       }
       await submit(page);
-      await waitForStatus(page, "is now");
+      await waitForStatus(page, `${setting} of retyped is now`);
     }
     assert.deepEqual(await settingsOf("retyped"), before);
   });
