@@ -16,6 +16,13 @@ use crate::server::{self, DirectoryOwner};
 const SEPARATE_SYSTEM: &str = "the restored server is a separate system that delivers the backup's messages \
     again. While the old cluster lives, it must not use a node's address or the cluster's certificates";
 
+const NO_CA_FOR_CLUSTER: &str = "warning: a backup has no CA, and the first start decides which one the server \
+    gets. To get the cluster back with its clients' CA, make that start with the nodes' usual settings, including \
+    tls.ca_file and cluster.peers, and give the other nodes empty directories";
+
+const NO_CA_FOR_SERVER: &str = "warning: a backup has no CA; make the first start with the same tls.ca_file or, if \
+    the server generated its CA, copy its ca.key into the directory before. Otherwise all clients need the new ca.pem";
+
 #[derive(Debug, Args)]
 pub(super) struct Restore {
     /// A file created by `bbq backup`
@@ -152,17 +159,8 @@ impl Restore {
         if is_from_cluster {
             print_stderr(format_args!("warning: {SEPARATE_SYSTEM}"));
         }
-        if is_from_cluster && !has_old_ca {
-            print_stderr(
-                "warning: a backup has no CA, and the first start decides which one the server gets. To get the \
-cluster back with its clients' CA, make that start with the nodes' usual settings, including tls.ca_file \
-and cluster.peers, and give the other nodes empty directories",
-            );
-        } else if !has_old_ca {
-            print_stderr(format_args!(
-                "warning: a backup has no CA; make the first start with the same tls.ca_file or, if the server \
-                 generated its CA, copy its ca.key into the directory before. Otherwise all clients need the new ca.pem"
-            ));
+        if !has_old_ca {
+            print_stderr(if is_from_cluster { NO_CA_FOR_CLUSTER } else { NO_CA_FOR_SERVER });
         }
         if has_tokens {
             // The backup has no secrets, so the profile needs a new admin token.

@@ -88,8 +88,16 @@ impl EarlyRestore {
             now: bbq_broker::wall_clock(),
             hash_id: |text| digest::of_id(&[text]),
         };
-        let build = |temporary: &Path| convert(&archive, &choices, temporary, options);
-        let notes = restore_by(build, policy.verify, file, directory).map_err(to_command_error)?;
+        let tls = old_directory.as_ref().and_then(|old| old.tls.as_ref());
+        // A directory that appeared without the old CA would get a new CA at its first start.
+        let build = |temporary: &Path| {
+            let notes = convert(&archive, &choices, temporary, options).map_err(to_command_error)?;
+            if let Some(tls) = tls {
+                write_tls_files(temporary, tls)?;
+            }
+            anyhow::Ok(notes)
+        };
+        let notes = restore_by(build, policy.verify, file, directory)?;
         let mut changes: Vec<_> =
             notes.iter().map(|(change, things)| format!("{change}: {}", things.join(", "))).collect();
         if lacks_tokens {
@@ -102,9 +110,8 @@ impl EarlyRestore {
             "the API has changed since this format, so upgrade the client libraries and the command line too"
                 .to_owned(),
         );
-        let tls = old_directory.and_then(|old| old.tls);
-        if let Some(tls) = &tls {
-            changes.extend(write_tls_files(directory, tls)?);
+        if let Some(TlsFiles::Certificate { .. }) = tls {
+            changes.push(certificate_advice(directory));
         }
         Ok(Restored {
             info: archive.info(),
@@ -125,29 +132,32 @@ fn to_command_error(error: Error) -> anyhow::Error {
     }
 }
 
-/// Returns the step that is left to the operator, if any.
-fn write_tls_files(directory: &Path, tls: &TlsFiles) -> Result<Option<String>> {
-    let write = |path: &Path, content| {
-        files::replace(path, content, PRIVATE_MODE)
-            .with_context(|| format!("cannot write {}", path.display()))
-    };
-    match tls {
-        TlsFiles::Authority(text) => {
-            write(&GeneratedFiles::in_directory(directory).ca_key, text).map(|()| None)
-        }
+/// The files of a [`TlsFiles::Certificate`]: the certificate, its key and its CA.
+fn certificate_paths(directory: &Path) -> [PathBuf; 3] {
+    ["old-server.pem", "old-server.key", "old-ca.pem"].map(|name| directory.join(name))
+}
+
+fn write_tls_files(directory: &Path, tls: &TlsFiles) -> Result<()> {
+    let contents = match tls {
+        TlsFiles::Authority(text) => vec![(GeneratedFiles::in_directory(directory).ca_key, text)],
         TlsFiles::Certificate { certificate, key, ca } => {
-            let paths = ["old-server.pem", "old-server.key", "old-ca.pem"].map(|name| directory.join(name));
-            write(&paths[0], certificate)?;
-            write(&paths[1], key)?;
-            write(&paths[2], ca)?;
-            let [certificate, key, ca] = paths.map(|path| files::shell_quote(&path));
-            Ok(Some(format!(
-                "this format did not store the key of its CA, so clients keep their CA file only with the old \
-                 certificate: serve with --set tls.certificate={certificate} --set tls.key={key}, and set BBQ_CA_FILE={ca} \
-                 for the new client.toml"
-            )))
+            certificate_paths(directory).into_iter().zip([certificate, key, ca]).collect()
         }
+    };
+    for (path, content) in contents {
+        files::replace(&path, content, PRIVATE_MODE)
+            .with_context(|| format!("cannot write {}", path.display()))?;
     }
+    Ok(())
+}
+
+fn certificate_advice(directory: &Path) -> String {
+    let [certificate, key, ca] = certificate_paths(directory).map(|path| files::shell_quote(&path));
+    format!(
+        "this format did not store the key of its CA, so clients keep their CA file only with the old \
+         certificate: serve with --set tls.certificate={certificate} --set tls.key={key}, and set BBQ_CA_FILE={ca} \
+         for the new client.toml"
+    )
 }
 
 /// Replaces the error about a data directory of an early format by the steps that bring its data across.

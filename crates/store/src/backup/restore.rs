@@ -9,6 +9,7 @@
 //! after the backup would be valid again. It marks the directory, so that the server does not mistake it for a
 //! new installation and import its first tokens again.
 
+use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -176,7 +177,7 @@ pub fn restore_with(
 }
 
 /// Creates the data directory `directory` from `file`, completely or not at all. `build` fills an empty directory,
-/// which [`RestorePolicy::verify`] then examines. Blocking.
+/// which [`RestorePolicy::verify`] then examines. `build` may add files that are not the store's. Blocking.
 ///
 /// # Errors
 /// Those of `build`, and see [`RestoreError`].
@@ -240,10 +241,19 @@ fn move_contents(temporary: &Path, directory: &Path) -> Result<(), OpenError> {
     if directory.join("FORMAT").exists() {
         return Err(io::Error::from(io::ErrorKind::AlreadyExists)).context("restore to", directory);
     }
-    let mut names = directory::STAGED_DIRECTORIES.into_iter().chain([RESTORED, "FORMAT"]);
-    names.try_for_each(|name| {
-        directory::rename(&OsEnv, directory, &temporary.join(name), &directory.join(name))
-    })
+    let mut names = Vec::new();
+    for entry in fs::read_dir(temporary).context("list", temporary)? {
+        names.push(entry.context("list", temporary)?.file_name());
+    }
+    names.retain(|name| name != "LOCK");
+    // `remove_moved_contents` knows only the store's own names. The caller's files go as late as possible.
+    let is_own =
+        |name: &OsString| name == RESTORED || directory::STAGED_DIRECTORIES.iter().any(|own| name == own);
+    names.sort_by_key(|name| (name == "FORMAT", !is_own(name)));
+    for name in names {
+        directory::rename(&OsEnv, directory, &temporary.join(&name), &directory.join(&name))?;
+    }
+    Ok(())
 }
 
 /// Undoes a `move_contents` that did not get as far as `FORMAT`.
