@@ -159,10 +159,16 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
     let disagreeing = those(&|reply| reply.peers != own.peers);
     let forbidding = those(&|reply| !reply.bootstrap);
     let with_data = those(&|reply| reply.has_data);
+    let too_old: Vec<_> = replies()
+        .filter(|(_, reply)| reply.offer < ClusterVersion::BASELINE.0)
+        .map(|(peer, _)| peer)
+        .collect();
     // A single server that grows, or a restored backup, must be the founder to keep its data.
     let founder = with_data.first().copied().or(own.peers.first().map(String::as_str)).unwrap_or_default();
     Step::Wait(if !silent.is_empty() {
         format!("no peer has reported a cluster, and founding one needs an answer from {}", silent.join(", "))
+    } else if !too_old.is_empty() {
+        format!("the build of bbq on {} is older than 0.1.0; upgrade it", too_old.join(", "))
     } else if !disagreeing.is_empty() {
         format!("cluster.peers is different on {}; give all nodes the same list", disagreeing.join(", "))
     } else if !forbidding.is_empty() {
@@ -179,7 +185,7 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
     } else if founder != address {
         format!("{founder} is about to found the cluster")
     } else {
-        let offers = replies().map(|(_, reply)| ClusterVersion(reply.offer).max(ClusterVersion::BASELINE));
+        let offers = replies().map(|(_, reply)| ClusterVersion(reply.offer));
         return Step::Found(offers.min().unwrap_or(ClusterVersion::NEWEST));
     })
 }
@@ -362,21 +368,26 @@ mod tests {
         ClusterSection { peers: (0..count).map(|index| format!("{index}:1")).collect(), ..Default::default() }
     }
 
+    /// The reply of a peer without data, in a list of `count` peers.
+    fn empty_peer(count: usize) -> PeerReply {
+        PeerReply { offer: ClusterVersion::NEWEST.0, ..PeerReply::new(&settings(count)) }
+    }
+
     #[test]
     fn only_one_peer_founds_and_only_if_all_agree() {
-        let empty = PeerReply::new(&settings(3));
+        let empty = empty_peer(3);
         let with_data = PeerReply { has_data: true, ..empty.clone() };
         let step = |address, own: &PeerReply, other: Result<PeerReply, String>| {
             decide(address, own, &[("2:1".into(), other), ("other:1".into(), Ok(empty.clone()))])
         };
-        assert_eq!(step("0:1", &empty, Ok(empty.clone())), Step::Found(ClusterVersion::BASELINE));
-        assert_eq!(step("1:1", &with_data, Ok(empty.clone())), Step::Found(ClusterVersion::BASELINE));
+        assert_eq!(step("0:1", &empty, Ok(empty.clone())), Step::Found(ClusterVersion::NEWEST));
+        assert_eq!(step("1:1", &with_data, Ok(empty.clone())), Step::Found(ClusterVersion::NEWEST));
         for (address, own, other) in [
             ("1:1", &empty, Ok(empty.clone())),
             ("0:1", &empty, Err("it is down".into())),
             ("0:1", &empty, Ok(with_data.clone())),
             ("0:1", &with_data, Ok(with_data.clone())),
-            ("0:1", &empty, Ok(PeerReply::new(&settings(5)))),
+            ("0:1", &empty, Ok(empty_peer(5))),
             ("0:1", &empty, Ok(PeerReply { bootstrap: false, ..empty.clone() })),
         ] {
             assert!(matches!(step(address, own, other.clone()), Step::Wait(_)), "{address} beside {other:?}");
@@ -387,18 +398,20 @@ mod tests {
     }
 
     #[test]
-    fn the_founder_takes_the_lowest_offer_and_a_missing_one_is_the_baseline() {
-        let own = PeerReply::new(&settings(3));
-        for (offers, lowest) in [([21, 20], ClusterVersion(20)), ([0, 20], ClusterVersion::BASELINE)] {
+    fn the_founder_takes_the_lowest_offer_and_waits_for_a_peer_without_one() {
+        let own = empty_peer(3);
+        let step = |offers: [u32; 2]| {
             let survey =
                 offers.map(|offer| (format!("peer:{offer}"), Ok(PeerReply { offer, ..own.clone() })));
-            assert_eq!(decide("0:1", &own, &survey), Step::Found(lowest));
-        }
+            decide("0:1", &own, &survey)
+        };
+        assert_eq!(step([22, 21]), Step::Found(ClusterVersion(21)));
+        assert!(matches!(step([0, 21]), Step::Wait(reason) if reason.contains("peer:0 is older than 0.1.0")));
     }
 
     #[test]
     fn a_binary_that_is_too_old_for_the_cluster_does_not_ask_to_join() {
-        let own = PeerReply::new(&settings(2));
+        let own = empty_peer(2);
         let step = |cluster_version| {
             decide(
                 "0:1",
@@ -427,7 +440,7 @@ mod tests {
             let mut rng = StdRng::seed_from_u64(seed);
             let count = [3, 5][rng.random_range(0..2)];
             let settings = settings(count);
-            let reply = |peer: &Peer| PeerReply { cluster: peer.cluster, ..PeerReply::new(&settings) };
+            let reply = |peer: &Peer| PeerReply { cluster: peer.cluster, ..empty_peer(count) };
             let size = |peers: &[Peer], cluster| peers.iter().filter(|peer| peer.cluster == cluster).count();
             let mut peers = vec![Peer::default(); count];
             let mut founded = 0;

@@ -68,7 +68,7 @@ pub(super) struct PeerReply {
     /// The cluster version, if this server leads; otherwise 0.
     #[prost(uint32, tag = "8")]
     pub(super) cluster_version: u32,
-    /// The highest cluster version that this server allows, if it has no cluster. 0 counts as the baseline.
+    /// The highest cluster version that this server allows, if it has no cluster.
     #[prost(uint32, tag = "9")]
     pub(super) offer: u32,
 }

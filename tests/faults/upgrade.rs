@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bbq_client::Transport;
-use bbq_client::proto::{GetClusterResponse, QueueSettings};
+use bbq_client::proto::{GetClusterResponse, QueueSettings, RateLimit};
 use bbq_harness::cluster::ledger::Ledger;
 use bbq_harness::cluster::{Cluster, REPAIRS, files};
 use bbq_harness::history::Event;
@@ -29,9 +29,9 @@ const SETTINGS: [&str; 5] = [
 ];
 /// The queue whose messages push older entries out of the nodes' caches and journals.
 const FILLER: &str = "filler";
-/// The queue with a `max_in_flight`, and the cluster version that this setting needs.
+/// The queue with a `rate_limit_per_key`, and the cluster version that this setting needs.
 const LIMITED: &str = "limited";
-const LIMITED_SINCE: u32 = 19;
+const LIMITED_SINCE: u32 = 24;
 
 /// A binary, and the highest cluster version that it supports.
 struct Release {
@@ -162,9 +162,10 @@ impl LoadedCluster {
     }
 
     /// Creates [`LIMITED`], and asserts that this succeeds exactly if the cluster's `version` allows it.
-    async fn try_max_in_flight(&self, version: u32) {
+    async fn try_new_setting(&self, version: u32) {
         let client = self.cluster.admin();
-        let settings = QueueSettings { max_in_flight: 2, ..QueueSettings::default() };
+        let limit = RateLimit { messages: 2, ..RateLimit::default() };
+        let settings = QueueSettings { rate_limit_per_key: Some(limit), ..QueueSettings::default() };
         let created = client.create_queue(LIMITED, settings).await;
         if version >= LIMITED_SINCE {
             created.unwrap();
@@ -239,7 +240,7 @@ mod slow {
         eprintln!("the first new node gets a snapshot from an old one");
         nodes.kill(0).await;
         nodes.resume_from_snapshot(0, &new).await;
-        nodes.try_max_in_flight(old.version).await;
+        nodes.try_new_setting(old.version).await;
         nodes.stop(1).await;
         nodes.resume(1, &new).await;
         eprintln!("the last old node gets a snapshot from a new one");
@@ -264,7 +265,7 @@ mod slow {
         nodes.cluster.until_status("the countdown", |it| (has_countdown(it) == has_rise).then_some(())).await;
         nodes.kill(2).await;
         nodes.resume(2, &old).await;
-        nodes.try_max_in_flight(old.version).await;
+        nodes.try_new_setting(old.version).await;
         nodes.load.history.record(Event::LeaderChanged);
         nodes.cluster.make_leader(0).await;
         nodes.cluster.until_status("no countdown", |status| (!has_countdown(status)).then_some(())).await;
@@ -274,14 +275,14 @@ mod slow {
         }
         nodes.kill(2).await;
         nodes.resume(2, &new).await;
-        nodes.try_max_in_flight(old.version).await;
+        nodes.try_new_setting(old.version).await;
         nodes.until_version(old.version).await;
 
         eprintln!("the operator finalizes the upgrade");
         let client = nodes.cluster.admin();
         assert_eq!(eventually("the rise", async || client.finalize_upgrade().await.ok()).await, new.version);
         nodes.until_version(new.version).await;
-        nodes.try_max_in_flight(new.version).await;
+        nodes.try_new_setting(new.version).await;
         // The metric can change before the entry is on the node's disk.
         nodes.probe.until_confirmed().await;
         nodes.cluster.until_settled().await;
@@ -293,7 +294,7 @@ mod slow {
             }
             nodes.resume(index, &new).await;
             let limited = nodes.cluster.admin().get_queue(LIMITED).await.unwrap();
-            assert_eq!(limited.settings.unwrap().max_in_flight, 2);
+            assert_eq!(limited.settings.unwrap().rate_limit_per_key.unwrap().messages, 2);
         }
 
         nodes.cluster.until_compared().await;

@@ -78,8 +78,6 @@ pub struct NodeReport {
     pub offer: Option<ClusterVersion>,
     /// Whether the sender is shutting down, and so must not become the leader.
     pub is_draining: bool,
-    /// Whether the sender's binary has the consistency check.
-    pub is_comparable: bool,
     /// The sender's latest checksum for the consistency check.
     pub checksum: Option<StateChecksum>,
     /// How far the wait for the next cluster version has come. Followers take over that of their leader.
@@ -162,6 +160,8 @@ struct WireMessage {
     checksum: Option<WireChecksum>,
     #[prost(message, optional, tag = "35")]
     countdown: Option<WireCountdown>,
+    /// Always set, and never read. Without the flag, a leader of 0.1.0 raises the version before it has compared the
+    /// sender's state.
     #[prost(bool, tag = "36")]
     is_comparable: bool,
     #[prost(bool, tag = "37")]
@@ -387,7 +387,7 @@ impl RaftMessage {
             is_established: self.report.is_established,
             commit_index: self.report.commit_index,
             offer: self.report.offer.map(|offer| offer.0),
-            is_comparable: self.report.is_comparable,
+            is_comparable: true,
             is_syncing: self.report.is_syncing,
             checksum: self.report.checksum.map(Into::into),
             countdown: self.report.countdown.map(Into::into),
@@ -432,7 +432,6 @@ impl RaftMessage {
             is_established: wire.is_established,
             commit_index: wire.commit_index,
             offer: wire.offer.map(ClusterVersion),
-            is_comparable: wire.is_comparable,
             is_syncing: wire.is_syncing,
             checksum: wire.checksum.map(Into::into),
             countdown: wire.countdown.map(Into::into),
@@ -512,7 +511,6 @@ mod tests {
             is_established: true,
             commit_index: 11,
             offer: Some(ClusterVersion(99)),
-            is_comparable: true,
             is_syncing: true,
             checksum: Some(WireChecksum { term: 3, index: 7, first_queue: 4096, value: u64::MAX }.into()),
             countdown: Some(Countdown { version: ClusterVersion(98), elapsed: Millis(12) }),
@@ -537,7 +535,6 @@ mod tests {
             is_established: true,
             commit_index: 11,
             offer: Some(ClusterVersion(99)),
-            is_comparable: false,
             is_syncing: false,
             checksum: None,
             countdown: None,

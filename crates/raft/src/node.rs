@@ -147,7 +147,7 @@ impl RaftNode {
             has_ticked: false,
             recorded_commit_index: replica.journal.recorded_commit_index(),
             fatal_error: None,
-            report: NodeReport { version: Version::current(), is_comparable: true, ..NodeReport::default() },
+            report: NodeReport { version: Version::current(), ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
             transfer_ticks: 0,
             apply_queue: ApplyQueue::default(),
@@ -264,10 +264,9 @@ impl RaftNode {
         self.consistency.verified_index(node)
     }
 
-    /// Whether `node` can be compared with this leader, and has not been found equal yet.
+    /// Whether `node` is a peer whose state this leader has not yet found equal to its own.
     pub(super) fn is_unverified(&self, node: u64) -> bool {
-        let is_comparable = self.peers.report(node).is_some_and(|report| report.is_comparable);
-        is_comparable && self.verified_index(node) == 0
+        self.peers.report(node).is_some() && self.verified_index(node) == 0
     }
 
     /// Notes that this leader gives another node a copy of its state.

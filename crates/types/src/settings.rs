@@ -70,7 +70,7 @@ pub const DESCRIPTION_MAX: usize = 256;
 /// `<protobuf field number> <field name> <SettingsField variant> [since <version>]: <type> = <default> [, fixed];`
 ///
 /// The number and name are those in `bbq.v1.QueueSettings`. `fixed` marks a setting that can change only
-/// while the queue is empty. `since` is the [`ClusterVersion`] that added the setting, unless that is the baseline.
+/// while the queue is empty. `since` is the [`ClusterVersion`] that added the setting, if 0.1.0 lacks the setting.
 /// Below it, only the default is accepted, so the default must be the type's zero value and have no effect.
 #[macro_export]
 macro_rules! each_setting {
@@ -127,7 +127,7 @@ macro_rules! each_setting {
             /// How long the outcome of a message with an id is kept, up to `OUTCOME_RETENTION_MAX`.
             23 outcome_retention OutcomeRetention: Millis = Millis::seconds(3 * 24 * 60 * 60);
             /// The most leased messages across all consumers.
-            24 max_in_flight MaxInFlight since 19: Option<NonZeroU32> = None;
+            24 max_in_flight MaxInFlight: Option<NonZeroU32> = None;
             /// Limits the rate of deliveries of each fairness key.
             25 rate_limit_per_key RateLimitPerKey since 24: Option<RateLimit> = None;
         }

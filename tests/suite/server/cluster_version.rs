@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bbq_client::proto::RateLimit;
 use bbq_harness::{Server, Setup, eventually};
 use bbq_types::ClusterVersion;
 use rustix::process::Signal;
@@ -79,41 +80,39 @@ async fn an_idle_server_reaches_the_newest_version_once_max_version_is_lifted() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn max_in_flight_is_refused_until_version_19() {
+async fn a_setting_is_refused_until_its_version() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("bbq.toml");
-    std::fs::write(&file, "cluster = { version_delay_ms = 200, max_version = 18 }").unwrap();
+    std::fs::write(&file, "cluster = { version_delay_ms = 200, max_version = 23 }").unwrap();
     let server = Server::start_with(&["--config", file.to_str().unwrap()]).await;
     let client = server.client().await;
-    client.ensure_queue("existing").max_in_flight(0).await.unwrap();
+    let limit = RateLimit { messages: 2, ..RateLimit::default() };
+    client.ensure_queue("existing").rate_limit_per_key(None).await.unwrap();
     for queue in ["existing", "new"] {
-        let error = client.ensure_queue(queue).max_in_flight(2).await.unwrap_err();
+        let error = client.ensure_queue(queue).rate_limit_per_key(limit).await.unwrap_err();
         assert_eq!(error.reason(), Some("CLUSTER_VERSION_TOO_LOW"));
-        assert!(error.to_string().contains("max_in_flight needs cluster version 19"), "{error}");
+        assert!(error.to_string().contains("rate_limit_per_key needs cluster version 24"), "{error}");
         assert!(error.to_string().contains("`bbq cluster finalize-upgrade`"), "{error}");
     }
-    assert_eq!(client.get_queue("existing").await.unwrap().settings.unwrap().max_in_flight, 0);
+    let limit_of = async |queue| client.get_queue(queue).await.unwrap().settings.unwrap().rate_limit_per_key;
+    assert_eq!(limit_of("existing").await, None);
     client.get_queue("new").await.unwrap_err();
 
-    std::fs::write(&file, "cluster = { version_delay_ms = 200, max_version = 19 }").unwrap();
+    std::fs::write(&file, "cluster = { version_delay_ms = 200, max_version = 24 }").unwrap();
     server.signal(Signal::HUP);
-    let has_risen = async || (client.cluster().await.unwrap().cluster_version == 19).then_some(());
-    eventually("version 19", has_risen).await;
+    let has_risen = async || (client.cluster().await.unwrap().cluster_version == 24).then_some(());
+    eventually("version 24", has_risen).await;
     for queue in ["existing", "new"] {
-        client.ensure_queue(queue).max_in_flight(2).await.unwrap();
-        let metric = format!("bbq_queue_max_in_flight{{queue=\"{queue}\"}}");
-        eventually("the metric", async || (server.metric(&metric).await == Some(2.0)).then_some(())).await;
+        client.ensure_queue(queue).rate_limit_per_key(limit).await.unwrap();
+        assert_eq!(limit_of(queue).await.unwrap().messages, 2);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_interval_is_refused_until_version_21() {
-    let server = Server::start_with(&["--set", "cluster.max_version=20"]).await;
-    server.run(&["queue", "create", "q"]).await.ok();
-    server.run(&["schedule", "create", "old", "--queue", "q", "--cron", "@daily"]).await.ok();
-    for (command, name) in [("create", "new"), ("update", "old")] {
-        let error =
-            server.run(&["schedule", command, name, "--queue", "q", "--cron", " @Every 90m"]).await.stderr;
-        assert!(error.contains("@every needs cluster version 21"), "{error}");
-    }
+async fn the_features_of_the_first_release_work_at_the_oldest_version() {
+    let server = Server::start_with(&["--set", "cluster.max_version=18"]).await;
+    server.run(&["queue", "create", "q", "--max-in-flight", "2"]).await.ok();
+    let metric = "bbq_queue_max_in_flight{queue=\"q\"}";
+    eventually("the metric", async || (server.metric(metric).await == Some(2.0)).then_some(())).await;
+    server.run(&["schedule", "create", "often", "--queue", "q", "--cron", "@every 90m"]).await.ok();
 }

@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, ClusterVersion, Command, Content, EngineRecord, FoundIds, IdClaim, IdKey, Millis, QueueName,
-    RowChange, RowKey, RowKind, ScheduleName, Timestamp, WallTime,
+    Attributes, Command, Content, EngineRecord, FoundIds, IdClaim, IdKey, Millis, QueueName, RowChange,
+    RowKey, RowKind, ScheduleName, Timestamp, WallTime,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -47,10 +47,6 @@ const RETRY_PAUSE_MIN: u64 = 500;
 const RETRY_PAUSE_MAX: u64 = 10_000;
 /// Milliseconds between checks of a leased run that has an older message than its schedule.
 const OUTDATED_RUN_POLL: u64 = 250;
-/// The first version whose rows have the fields for [`replace_outdated_run`].
-const OUTDATED_RUNS_SINCE: ClusterVersion = ClusterVersion(19);
-/// The first version in which every node can parse an interval.
-const INTERVALS_SINCE: ClusterVersion = ClusterVersion(21);
 
 /// The leader's index of the schedules.
 #[derive(Debug, Default)]
@@ -394,7 +390,7 @@ fn visit(
         if fires {
             schedule.fired += 1;
             schedule.last_fired_at = Some(now);
-            if tracks_runs(state, &schedule.spec) {
+            if tracks_runs(&schedule.spec) {
                 schedule.last_fired_for = Some(due);
             }
             count_times("fired", 1);
@@ -413,9 +409,8 @@ fn visit(
 }
 
 /// Whether the schedule's unfinished run can be found and replaced.
-fn tracks_runs(state: &State, spec: &ScheduleSpec) -> bool {
-    let has_id = spec.message.envelope().is_some_and(|envelope| envelope.id.is_some());
-    has_id && state.engine().version() >= OUTDATED_RUNS_SINCE
+fn tracks_runs(spec: &ScheduleSpec) -> bool {
+    spec.message.envelope().is_some_and(|envelope| envelope.id.is_some())
 }
 
 /// Whether the message has the id `schedule:NAME`, which the clients give it. The name may lack its namespace.
@@ -551,9 +546,6 @@ pub(crate) fn put(
         _ => {}
     }
     let current = state.engine().version();
-    if Timetable::is_interval(&spec.cron) && current < INTERVALS_SINCE {
-        return Err(BrokerError::VersionTooLow { feature: "@every", required: INTERVALS_SINCE, current });
-    }
     if current < name.required_version() {
         let required = name.required_version();
         return Err(BrokerError::VersionTooLow { feature: "a ':' in a schedule's name", required, current });
@@ -596,7 +588,7 @@ pub(crate) fn put(
         // A deleted schedule of this name may have left a run. A job with any other id may be an application's.
         None => has_default_id(&name, &schedule.spec),
     };
-    if may_have_outdated_run && tracks_runs(state, &schedule.spec) {
+    if may_have_outdated_run && tracks_runs(&schedule.spec) {
         schedule.outdated_before = Some(state.queue_by_name(&schedule.spec.queue)?.record().next_sequence);
     }
     let memory_bytes = |row: &Bytes| RowKind::Schedule.memory_bytes(name.as_str(), row);

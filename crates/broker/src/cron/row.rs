@@ -45,9 +45,9 @@ pub struct CronSchedule {
     /// The value of `next_run` before the clock was set back. See [`clock_steps`](super::clock_steps).
     pub replaced_run: Option<WallTime>,
     pub last_fired_at: Option<WallTime>,
-    /// The time that it last fired for, if its message has an id. Since cluster version 19.
+    /// The time that it last fired for, if its message has an id.
     pub last_fired_for: Option<WallTime>,
-    /// A run below this sequence has an older message. `None` once there is no such run. Since cluster version 19.
+    /// A run below this sequence has an older message. `None` once there is no such run.
     pub outdated_before: Option<Sequence>,
     pub fired: u64,
     pub skipped: u64,

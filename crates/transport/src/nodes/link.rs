@@ -32,14 +32,6 @@ const LARGE_FRAME_BYTES: usize = 512 << 10;
 /// The initial size of the receive buffer.
 const READ_BUFFER_BYTES: usize = 8 << 10;
 
-/// The version of a link's protocol, as negotiated by ALPN.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Version {
-    /// The peer neither sends nor accepts keepalives. Such links exist only during a rolling upgrade.
-    WithoutKeepalives,
-    Current,
-}
-
 /// A connection between two members. Dropping both halves closes it.
 ///
 /// Only the reader detects a silent peer. A task that only sends must also poll [`LinkReader::until_lost`].
@@ -49,20 +41,14 @@ pub struct Link<IO = TlsStream<TcpStream>> {
 }
 
 impl<IO: AsyncRead + AsyncWrite + Send + 'static> Link<IO> {
-    pub(super) fn new(io: IO, version: Version) -> Self {
+    pub(super) fn new(io: IO) -> Self {
         let (read_half, write_half) = tokio::io::split(io);
         let write_half = Arc::new(Mutex::new(write_half));
-        let keepalives = match version {
-            Version::WithoutKeepalives => None,
-            Version::Current => {
-                Some(AbortOnDropHandle::new(tokio::spawn(send_keepalives(Arc::clone(&write_half)))))
-            }
-        };
+        let keepalives = AbortOnDropHandle::new(tokio::spawn(send_keepalives(Arc::clone(&write_half))));
         Self {
             reader: LinkReader {
                 stream: read_half,
                 buffer: BytesMut::with_capacity(READ_BUFFER_BYTES),
-                version,
                 silence_timeout: PEER_TIMEOUT,
             },
             writer: LinkWriter { stream: write_half, buffer: Vec::new(), _keepalives: keepalives },
@@ -88,7 +74,6 @@ pub(super) fn timed_out(limit: Duration) -> io::Error {
 pub struct LinkReader<IO = TlsStream<TcpStream>> {
     stream: ReadHalf<IO>,
     buffer: BytesMut,
-    version: Version,
     silence_timeout: Duration,
 }
 
@@ -145,12 +130,8 @@ impl<IO: AsyncRead> LinkReader<IO> {
     async fn read_more(&mut self, missing_bytes: usize) -> io::Result<()> {
         self.buffer.reserve(missing_bytes);
         let read = self.stream.read_buf(&mut self.buffer);
-        let bytes = match self.version {
-            Version::WithoutKeepalives => read.await?,
-            Version::Current => {
-                timeout(self.silence_timeout, read).await.map_err(|_| timed_out(self.silence_timeout))??
-            }
-        };
+        let bytes =
+            timeout(self.silence_timeout, read).await.map_err(|_| timed_out(self.silence_timeout))??;
         if bytes == 0 {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection"));
         }
@@ -163,7 +144,7 @@ pub struct LinkWriter<IO = TlsStream<TcpStream>> {
     /// Locked for whole frames, so that no keepalive gets into the middle of a frame.
     stream: Arc<Mutex<WriteHalf<IO>>>,
     buffer: Vec<u8>,
-    _keepalives: Option<AbortOnDropHandle<io::Result<()>>>,
+    _keepalives: AbortOnDropHandle<io::Result<()>>,
 }
 
 impl<IO: AsyncWrite> LinkWriter<IO> {
@@ -223,15 +204,15 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     /// Two ends of a connection that buffers 1 KiB in each direction.
-    fn pair(version: Version) -> (Link<DuplexStream>, Link<DuplexStream>) {
+    fn pair() -> (Link<DuplexStream>, Link<DuplexStream>) {
         let (near, far) = duplex(1024);
-        (Link::new(near, version), Link::new(far, version))
+        (Link::new(near), Link::new(far))
     }
 
     #[tokio::test(start_paused = true)]
     async fn frames_and_keepalives_have_the_documented_bytes() {
         let (near, mut far) = duplex(1024);
-        let mut link = Link::new(near, Version::Current);
+        let mut link = Link::new(near);
         link.writer.feed([Bytes::from("a"), Bytes::from("bc")]).await.unwrap();
         link.writer.send(Bytes::new()).await.unwrap();
         let mut sent = [0; 15];
@@ -247,7 +228,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_link_fails_behind_a_proxy_that_accepts_every_byte_for_a_lost_peer() {
         let (near, mut proxy) = duplex(1024);
-        let mut link = Link::new(near, Version::Current);
+        let mut link = Link::new(near);
         tokio::spawn(async move { tokio::io::copy(&mut proxy, &mut tokio::io::sink()).await });
         let started = Instant::now();
         let error = timeout(MINUTE, link.reader.until_lost()).await.unwrap();
@@ -256,7 +237,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_peer_that_neither_reads_nor_sends_frames_for_a_minute_is_not_silent() {
-        let (mut near, mut far) = pair(Version::Current);
+        let (mut near, mut far) = pair();
         let frame = Bytes::from(vec![7; 2 * LARGE_FRAME_BYTES]);
         let slow_peer = async {
             sleep(MINUTE).await;
@@ -274,7 +255,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_frame_may_take_longer_than_the_timeout_while_its_bytes_arrive() {
         let (near, mut far) = duplex(1024);
-        let mut link = Link::new(near, Version::Current);
+        let mut link = Link::new(near);
         let slow_network = async {
             for byte in b"\0\0\0\x05hello" {
                 sleep(PEER_TIMEOUT * 3 / 4).await;
@@ -286,16 +267,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_older_peer_gets_no_keepalives_and_need_not_send_any() {
-        let (near, mut far) = duplex(1024);
-        let mut link = Link::new(near, Version::WithoutKeepalives);
-        assert!(timeout(MINUTE, link.reader.until_lost()).await.is_err());
-        assert!(timeout(MINUTE, far.read_u8()).await.is_err());
-    }
-
-    #[tokio::test(start_paused = true)]
     async fn dropping_a_link_closes_it() {
-        let (mut near, far) = pair(Version::Current);
+        let (mut near, far) = pair();
         drop(far);
         assert_eq!(near.reader.until_lost().await.kind(), io::ErrorKind::UnexpectedEof);
     }

@@ -4,7 +4,6 @@
 //! | ALPN | open to | carries |
 //! |---|---|---|
 //! | `bbq-peer/15` | members | a [`Link`]: Raft messages or a snapshot |
-//! | `bbq-peer/14` | members | the same without keepalives, for an older node |
 //! | `bbq-call/14` | members | HTTP/2: forwarded calls |
 //! | `bbq-query/14` | any key | one small frame and its reply: a join, a survey of the peers, or a request for the member list |
 //!
@@ -49,7 +48,6 @@ use tonic::body::Body;
 // Nodes without a common protocol refuse to connect, so these numbers do not follow the cluster version. A release that
 // needs a new protocol must also speak that of the previous release, or no rolling upgrade works.
 const ALPN_LINK: &[u8] = b"bbq-peer/15";
-const ALPN_LINK_WITHOUT_KEEPALIVES: &[u8] = b"bbq-peer/14";
 const ALPN_GRPC: &[u8] = b"bbq-call/14";
 const ALPN_QUERY: &[u8] = b"bbq-query/14";
 
@@ -127,7 +125,7 @@ pub(super) fn offered_protocol(hello: &StartHandshake<TcpStream>) -> Option<&'st
     let is_offered = |protocol: &&[u8]| {
         hello.client_hello().alpn().is_some_and(|mut offered| offered.any(|offered| offered == *protocol))
     };
-    [ALPN_LINK, ALPN_LINK_WITHOUT_KEEPALIVES, ALPN_GRPC, ALPN_QUERY].into_iter().find(is_offered)
+    [ALPN_LINK, ALPN_GRPC, ALPN_QUERY].into_iter().find(is_offered)
 }
 
 /// Completes the handshake of a node. A query is answered here, so that a peer which is not a member never
@@ -162,7 +160,7 @@ pub(super) async fn accept(
             tokio::select! {
                 biased;
                 () = revoked => {}
-                () = handler.serve_link(node, remote, into_link(stream)) => {}
+                () = handler.serve_link(node, remote, Link::new(stream)) => {}
             }
         })),
     })
@@ -212,14 +210,6 @@ pub async fn serve_queries(listener: &std::net::TcpListener, handler: Arc<dyn No
 
 fn into_framed(stream: TlsStream<TcpStream>, frame_bytes_max: usize) -> QueryFrames {
     LengthDelimitedCodec::builder().max_frame_length(frame_bytes_max).new_framed(stream)
-}
-
-fn into_link(stream: TlsStream<TcpStream>) -> Link {
-    let version = match stream.get_ref().1.alpn_protocol() {
-        Some(ALPN_LINK) => link::Version::Current,
-        _ => link::Version::WithoutKeepalives,
-    };
-    Link::new(stream, version)
 }
 
 async fn next_frame(connection: &mut QueryFrames) -> io::Result<Bytes> {
@@ -280,7 +270,7 @@ impl Dialer {
 
     /// Opens a link.
     pub async fn connect_link(&self, target: Target<'_>) -> io::Result<Link> {
-        Ok(into_link(self.connect(target, ALPN_LINK).await?))
+        Ok(Link::new(self.connect(target, ALPN_LINK).await?))
     }
 
     /// Opens an HTTP/2 connection whose streams each buffer up to `stream_window` bytes. It closes when its
@@ -349,10 +339,7 @@ impl Dialer {
     ) -> io::Result<TlsStream<TcpStream>> {
         let tcp = TcpStream::connect(address).await?;
         tcp.set_nodelay(true)?;
-        let mut config = self.key.client_config(protocol).map_err(io::Error::other)?;
-        if protocol == ALPN_LINK {
-            config.alpn_protocols.push(ALPN_LINK_WITHOUT_KEEPALIVES.to_vec());
-        }
+        let config = self.key.client_config(protocol).map_err(io::Error::other)?;
         let connector = TlsConnector::from(Arc::new(config));
         let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let connected = connector.connect(name, tcp).await;
@@ -383,7 +370,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let key = NodeKey::generate();
-        let acceptor = TlsAcceptor::from(Arc::new(key.server_config(b"bbq-peer/0").unwrap()));
+        let acceptor = TlsAcceptor::from(Arc::new(key.server_config(b"bbq-peer/14").unwrap()));
         let accept = async { acceptor.accept(listener.accept().await.unwrap().0).await };
         let dialer = Dialer::new(NodeKey::generate(), Resolver::default());
         let public_key = key.public_key();
@@ -391,24 +378,5 @@ mod tests {
         let (_, dialed) = tokio::join!(accept, dialer.handshake(address, Some(&public_key), ALPN_LINK));
         let error = dialed.unwrap_err().to_string();
         assert!(error.contains("run the same version of bbq on every node"), "{error}");
-    }
-
-    #[tokio::test]
-    async fn a_node_without_keepalives_can_still_be_dialed() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let key = NodeKey::generate();
-        let acceptor = TlsAcceptor::from(Arc::new(key.server_config(b"bbq-peer/14").unwrap()));
-        let admit_and_send = async {
-            let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
-            stream.write_all(b"\x01\0\0\0\x02hi").await.unwrap();
-            stream.flush().await.unwrap();
-            stream
-        };
-        let dialer = Dialer::new(NodeKey::generate(), Resolver::default());
-        let target = Target { address: &address, public_key: &key.public_key() };
-
-        let (_stream, link) = tokio::join!(admit_and_send, dialer.connect_link(target));
-        assert_eq!(link.unwrap().reader.receive().await.unwrap(), "hi");
     }
 }
