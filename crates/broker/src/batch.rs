@@ -11,11 +11,11 @@ use std::collections::VecDeque;
 use bbq_api::buffers::Reservation;
 use bbq_engine::{Effects, Engine, Outcome};
 use bbq_store::{EntryBuilder, ReadError, Reader};
-use bbq_types::{Change, Command, Timestamp};
+use bbq_types::{Change, Command, Durability, Timestamp};
 
 use super::error::BrokerError;
 use super::reads::{DiskRead, Pending};
-use super::types::Reply;
+use crate::call::Reply;
 
 /// The base work budget of an entry, counted in message changes. This much work takes roughly 5 to 15 ms.
 const WORK_MAX: usize = 2048;
@@ -126,6 +126,14 @@ impl Batch {
     /// the commit.
     pub(crate) fn send_after_write(&mut self, outgoing: Outgoing) {
         self.parts.after_write.push(outgoing);
+    }
+
+    /// Sends the response to a publish once its entry is as durable as its queues ask for.
+    pub(crate) fn send_when_durable(&mut self, response: Outgoing, durability: Durability) {
+        match durability {
+            Durability::Synced => self.send_after_commit(response),
+            Durability::Buffered => self.send_after_write(response),
+        }
     }
 
     /// Keeps the memory of a call reserved until the responses of this batch are sent.

@@ -1,20 +1,18 @@
 //! The broker's decision core. Given inputs and the time, it fills a [`Batch`] with commands and responses.
 //!
-//! It owns the [`State`] and one component per feature, and routes each request or event to its component.
+//! It owns the [`State`] and one component per feature, lends them to each request, and routes each event
+//! to its component.
 //!
 //! Invariant: nothing here or in the components waits, reads a clock or touches the disk. Reads are listed in
 //! the batch, started by the task, and found finished in a later step.
 
 use std::sync::Arc;
 
-use bbq_engine::PriorResult;
 use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
 use bbq_types::{ClockOffset, ClusterVersion, Command, FoundIds, Millis, Timestamp};
 
-use super::admin::explain::{Explainer, explain_missing, explain_route};
-use super::admin::{holds, peek, tokens, topics};
-use super::batch::{Batch, Stage, prepare_response};
+use super::batch::{Batch, Stage};
 use super::cron::CronIndex;
 use super::dispatch::Dispatcher;
 use super::dispatch::heartbeat;
@@ -22,26 +20,25 @@ use super::dispatch::streams::{self, Streams};
 use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
-use super::handle::Request;
 use super::inbox::SharedInbox;
 use super::jobs::budget::OutcomeBudget;
-use super::jobs::held_acks::HeldAcks;
-use super::jobs::reports;
 use super::maintenance::backup::Backups;
 use super::maintenance::dates::DateSweep;
-use super::maintenance::dead_letters::{DeadLetters, ensure_default};
+use super::maintenance::dead_letters::DeadLetters;
 use super::maintenance::expiry::Expiry;
 use super::maintenance::purge::Purges;
 use super::maintenance::trim::Trimmer;
-use super::page_faults::{Call, PageFaults, ReadyCall};
 use super::paging::Pager;
 use super::publish::Publisher;
+use super::request::{Context, Request};
 use super::settings::BrokerSettings;
 use super::state::State;
-use super::types::PublishCall;
+use super::waiting::WaitingCalls;
+use super::waiting::page_faults::{Call, ReadyCall};
 use super::waits::Wake;
-use super::{admin, cron, jobs, leases};
+use super::{cron, leases};
 use crate::limits::{CallerName, Permit};
+use crate::publish::types::PublishCall;
 
 /// The maximum number of expired producers that one entry prunes.
 const PRUNE_MAX: u32 = 625;
@@ -55,7 +52,6 @@ pub(crate) struct Coordinator {
     streams: Streams,
     dispatcher: Dispatcher,
     pager: Pager,
-    faults: PageFaults,
     expiry: Expiry,
     dates: DateSweep,
     dead_letters: DeadLetters,
@@ -63,7 +59,7 @@ pub(crate) struct Coordinator {
     backups: Backups,
     cron: CronIndex,
     outcome_budget: OutcomeBudget,
-    held_acks: HeldAcks,
+    waiting: WaitingCalls,
 }
 
 impl Coordinator {
@@ -75,7 +71,6 @@ impl Coordinator {
             trimmer: Trimmer::default(),
             dispatcher: Dispatcher::default(),
             pager: Pager::default(),
-            faults: PageFaults::default(),
             expiry: Expiry::default(),
             dates: DateSweep::default(),
             dead_letters: DeadLetters::default(),
@@ -83,7 +78,7 @@ impl Coordinator {
             backups: Backups::default(),
             cron: CronIndex::default(),
             outcome_budget: OutcomeBudget::default(),
-            held_acks: HeldAcks::default(),
+            waiting: WaitingCalls::default(),
         }
     }
 
@@ -170,7 +165,7 @@ impl Coordinator {
         }
         let deadlines = [
             self.pager.next_deadline(state),
-            self.held_acks.next_deadline(state),
+            self.waiting.next_deadline(state),
             state.waits().next_deadline(),
             self.dates.next_deadline(state),
             cron::next_deadline(&self.cron, state),
@@ -219,7 +214,7 @@ impl Coordinator {
     /// Whether the inbox has a request, or a publish that may be admitted.
     pub(crate) fn has_admissible_calls(&self, inbox: &SharedInbox<Request>) -> bool {
         inbox.has_next(|caller| {
-            self.publisher.admits(&self.state, caller) && !self.faults.is_holding_up(caller)
+            self.publisher.admits(&self.state, caller) && self.waiting.admits_publish(caller)
         })
     }
 
@@ -229,7 +224,8 @@ impl Coordinator {
         inbox: &SharedInbox<Request>,
         batch: &Batch,
     ) -> Option<(CallerName, PublishCall)> {
-        self.publisher.admit_next(inbox, &self.state, batch, |caller| self.faults.is_holding_up(caller))
+        self.waiting
+            .next_publish(inbox, &self.state, batch, |caller| self.publisher.admits(&self.state, caller))
     }
 
     pub(crate) fn on_publish(&mut self, batch: &mut Batch, caller: &CallerName, call: PublishCall) {
@@ -238,7 +234,8 @@ impl Coordinator {
 
     /// Handles a request. Its response goes into this batch, or into a later one if the request has to wait.
     pub(crate) fn on_request(&mut self, batch: &mut Batch, permit: Permit<CallerName>, request: Request) {
-        let Some((permit, request)) = self.held_acks.admit(&self.state, batch.now, (permit, request)) else {
+        let Some((permit, request)) = self.waiting.admit_request(&self.state, batch.now, (permit, request))
+        else {
             return;
         };
         let caller = permit.owner().clone();
@@ -246,7 +243,7 @@ impl Coordinator {
     }
 
     fn run_when_ready(&mut self, batch: &mut Batch, caller: &CallerName, call: Call) {
-        if let Some(call) = self.faults.admit(&self.state, batch, caller, call) {
+        if let Some(call) = self.waiting.load(&self.state, batch, caller, call) {
             self.run_call(batch, call);
         }
     }
@@ -254,7 +251,7 @@ impl Coordinator {
     /// Runs the acks whose wait for a checkpoint is over, as far as the entry has room.
     pub(crate) fn resume_held_acks(&mut self, batch: &mut Batch) {
         while batch.bytes() < self.state.settings().entry_bytes
-            && let Some((permit, request)) = self.held_acks.next_call(&self.state, batch.now)
+            && let Some((permit, request)) = self.waiting.next_held_ack(&self.state, batch.now)
         {
             let caller = permit.owner().clone();
             self.run_when_ready(batch, &caller, Call::Request(permit, request));
@@ -265,7 +262,8 @@ impl Coordinator {
     /// call even if the entry is full, so that a busy inbox cannot starve them.
     pub(crate) fn resume_faulted_calls(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
         for _ in 0..RESUMED_CALLS_MAX {
-            let Some(call) = self.faults.next_call(&mut self.state, batch, self.pager.pins_mut())? else {
+            let Some(call) = self.waiting.next_faulted_call(&mut self.state, batch, self.pager.pins_mut())?
+            else {
                 break;
             };
             self.run_call(batch, call);
@@ -282,251 +280,33 @@ impl Coordinator {
             Call::Schedule(name) => _ = cron::resume(&mut self.cron, &mut self.state, batch, &name, &found),
             Call::Publish(call) => {
                 let caller = call.permit.owner().clone();
-                self.publisher.submit(
-                    &mut self.state,
-                    batch,
-                    &mut self.trimmer,
-                    &caller,
-                    PublishCall { found, ..call },
-                );
+                let call = PublishCall { found, ..call };
+                if let Some(response) =
+                    self.publisher.submit(&mut self.state, batch, &mut self.trimmer, &caller, call)
+                {
+                    self.waiting.hold_response(response);
+                }
             }
         }
     }
 
     fn run_request(&mut self, batch: &mut Batch, caller: &CallerName, request: Request, found: &FoundIds) {
-        if request.is_listing() {
-            batch.count_listing();
-        }
-        let state = &mut self.state;
-        let response = match request {
-            Request::Conditional(preconditions, request) => match state.check_preconditions(&preconditions) {
-                Ok(()) => return self.run_request(batch, caller, *request, found),
-                Err(error) => return request.reject(batch, error),
-            },
-            // The consumer has gone, and its `Disconnected` event may already have been handled.
-            Request::Subscribe { reply, .. } if reply.is_closed() => return,
-            Request::Receive { reply, .. } if reply.is_closed() => return,
-            Request::Subscribe { queue, lease_owner, options, reply } => prepare_response(
-                reply,
-                self.streams.open(state, batch, &queue, caller, lease_owner, &options),
-            ),
-            Request::Receive { queue, lease_owner, options, reply } => {
-                match self.streams.start_receive(
-                    state,
-                    batch.now,
-                    &queue,
-                    caller,
-                    lease_owner,
-                    &options,
-                    reply,
-                ) {
-                    Some(rejection) => rejection,
-                    // The call is now a consumer, and is answered by a delivery or by its timeout.
-                    None => return,
-                }
-            }
-            Request::ReceiveTimeout(lease_owner) => {
-                state.consumers_mut().on_receive_timeout(batch.now, lease_owner);
-                return state.wake_queue_of(lease_owner);
-            }
-            Request::Settle { queue, receipts, settlement, reply } => {
-                let is_ack = settlement.is_ack();
-                let response =
-                    prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement));
-                if is_ack && leases::is_consumer_idle(state, &queue, None) {
-                    return batch.send_unhurried(response);
-                }
-                response
-            }
-            Request::Leave { queue, receipts, reply } => {
-                prepare_response(reply, streams::leave(state, batch, &queue, &receipts))
-            }
-            Request::SuspendLeases { reply } => {
-                self.dispatcher.suspend();
-                prepare_response(reply, Ok(()))
-            }
-            Request::ResumeLeases { reply } => {
-                self.dispatcher.resume(state);
-                prepare_response(reply, Ok(()))
-            }
-            Request::Heartbeat { queue, heartbeat: beat, reply } => {
-                let response = prepare_response(reply, heartbeat::apply(state, batch, &queue, &beat));
-                if beat.only_acks() && leases::is_consumer_idle(state, &queue, Some(beat.session)) {
-                    return batch.send_unhurried(response);
-                }
-                response
-            }
-            Request::Progress { queue, receipts, progress, reply } => {
-                let cancelled = state.queue_id(&queue).map(|id| {
-                    reports::record_progress(state, id, &progress);
-                    reports::cancelled_among(state, id, &receipts)
-                });
-                prepare_response(reply, cancelled)
-            }
-            // During a shutdown, calls that would stay open are refused: this one, backups and watches.
-            Request::GetJob { wait_for: Some(_), reply, .. } if self.streams.is_draining() => {
-                prepare_response(reply, Err(BrokerError::Draining))
-            }
-            Request::GetJob { job, wait_for, reply } => {
-                prepare_response(reply, jobs::get(state, batch, &job, found, wait_for))
-            }
-            Request::CancelJob { job, reply } => {
-                prepare_response(reply, jobs::cancel(state, batch, &job, found))
-            }
-            Request::Outcomes { queue, page_request, reply } => {
-                jobs::list_outcomes(state, batch, &queue, page_request, reply)
-            }
-            Request::ScheduleMessage { name, queue, reply } => {
-                prepare_response(reply, cron::message_for_now(state, batch, name, &queue))
-            }
-            Request::Create { queue, new, mode, reply } => {
-                prepare_response(reply, admin::create(state, batch, queue, new, mode))
-            }
-            Request::EnsureDeadLetterQueue { queue, reply } => {
-                prepare_response(reply, ensure_default(state, batch, &queue))
-            }
-            Request::Update { queue, patch, mode, reply } => {
-                prepare_response(reply, admin::update(state, batch, queue, &patch, mode))
-            }
-            Request::Delete { queue, reply } => {
-                // Look the id up first: the name no longer resolves after the deletion.
-                let id = state.queue_id(&queue);
-                let result = admin::delete(state, batch, queue.clone());
-                if let (Ok(id), Ok(_)) = (id, &result) {
-                    state.consumers_mut().close_queue(batch, id, &BrokerError::NoQueue(queue));
-                }
-                prepare_response(reply, result)
-            }
-            // A purge can take several steps, so it sends its own response.
-            Request::Purge { queue, reply } => return self.purges.purge(state, batch, queue, reply),
-            Request::Show { queue, reply } => {
-                prepare_response(reply, state.queue_by_name(&queue).map(|queue| state.queue_view(queue)))
-            }
-            Request::List { page_request, prefix, reply } => {
-                prepare_response(reply, Ok(admin::list(state, &page_request, &prefix)))
-            }
-            Request::UpdateHold { queue, group, change, reply } => {
-                prepare_response(reply, holds::update(state, batch, &queue, group, change))
-            }
-            Request::Holds { queue, reply } => prepare_response(
-                reply,
-                state.queue_by_name(&queue).map(|queue| holds::list(queue, batch.now)),
-            ),
-            Request::MoveMessages { queue, messages, reply } => {
-                prepare_response(reply, admin::move_messages(state, batch, &queue, messages, found))
-            }
-            Request::DeleteMessages { queue, messages, reply } => {
-                prepare_response(reply, admin::delete_messages(state, batch, &queue, messages))
-            }
-            Request::PromoteMessages { queue, sequences, reply } => {
-                prepare_response(reply, admin::promote_messages(state, batch, &queue, sequences))
-            }
-            Request::Explain { queue, message, reply } => {
-                let reason = state.queue_id(&queue).and_then(|id| {
-                    // The dispatcher would run at the end of this step anyway.
-                    let blocked = self.dispatcher.dispatch(state, batch, &mut self.pager, id);
-                    let stall_reason = self.dead_letters.stall_reason(state, id);
-                    let queue = state.queue_by_name(&queue)?;
-                    Ok(Explainer { state, queue, now: batch.now, blocked, stall_reason }.explain(message))
-                });
-                prepare_response(reply, reason)
-            }
-            Request::ExplainMissing { queue, sequence, reply } => {
-                prepare_response(reply, explain_missing(state, &queue, sequence, batch.now))
-            }
-            Request::ExplainRoute { topic, key, attributes, reply } => {
-                prepare_response(reply, explain_route(state, &topic, &key, attributes))
-            }
-            Request::Consumers { queue, after, count, reply } => prepare_response(
-                reply,
-                admin::consumers::list(state, batch.now, queue.as_ref(), after.as_ref(), count),
-            ),
-            Request::History { queues, reply } => {
-                let (engine, statistics) = state.engine_and_statistics();
-                prepare_response(reply, Ok(statistics.history(engine, batch.now, queues.as_deref())))
-            }
-            Request::PeekFailed { queue, page_request, bytes, reply } => {
-                peek::plan_for_queue(state, &queue, reply, |store, queue| {
-                    peek::plan_failed(store, queue, &page_request, bytes)
-                })
-            }
-            Request::PutSchedule { name, spec, author, replaces, mode, reply } => prepare_response(
-                reply,
-                cron::put(&mut self.cron, state, batch, (name, spec), author, replaces.as_ref(), mode),
-            ),
-            Request::ShowSchedule { name, reply } => prepare_response(reply, cron::show(state, &name)),
-            Request::ListSchedules { page_request, queue, reply } => {
-                prepare_response(reply, Ok(cron::list(&self.cron, state, &page_request, queue.as_ref())))
-            }
-            Request::DeleteSchedule { name, queue, reply } => {
-                prepare_response(reply, cron::delete(&mut self.cron, state, batch, name, &queue))
-            }
-            Request::Leases { queue, page_request, reply } => prepare_response(
-                reply,
-                state.queue_by_name(&queue).map(|queue| peek::list_leases(queue, &page_request)),
-            ),
-            Request::Peek { queue, page_request, filter, bytes, reply } => {
-                peek::plan_for_queue(state, &queue, reply, |store, queue| {
-                    peek::plan_page(store, queue, &page_request, filter, bytes)
-                })
-            }
-            Request::Find { queue, sequences, bytes, reply } => {
-                peek::plan_for_queue(state, &queue, reply, |store, queue| {
-                    peek::plan_find(store, queue, &sequences, bytes)
-                })
-            }
-            Request::Oldest { queue, among, reply } => {
-                peek::plan_for_queue(state, &queue, reply, |store, queue| {
-                    peek::plan_oldest(store, queue, among)
-                })
-            }
-            Request::CreateTopic { topic, reply } => {
-                prepare_response(reply, topics::create(state, batch, topic))
-            }
-            Request::UpdateTopic { topic, settings, reply } => {
-                prepare_response(reply, topics::update(state, batch, &topic, settings))
-            }
-            Request::DeleteTopic { topic, reply } => {
-                prepare_response(reply, topics::delete(state, batch, &topic))
-            }
-            Request::Bind { topic, binding, reply } => {
-                prepare_response(reply, topics::bind(state, batch, &topic, binding))
-            }
-            Request::Unbind { topic, binding, reply } => {
-                prepare_response(reply, topics::unbind(state, batch, &topic, binding))
-            }
-            Request::ListTopics { page_request, reply } => {
-                prepare_response(reply, Ok(topics::list(state, &page_request)))
-            }
-            Request::RequireVersion { feature, required, reply } => {
-                let current = state.engine().version();
-                let refusal = BrokerError::VersionTooLow { feature, required, current };
-                prepare_response(reply, if current < required { Err(refusal) } else { Ok(()) })
-            }
-            Request::ChangeTokens { changes, reply } => tokens::change(state, batch, changes, reply),
-            Request::ForceTokens { changes, reply } => tokens::force(state, batch, changes, reply),
-            Request::StartBackup { reply } if self.streams.is_draining() => {
-                prepare_response(reply, Err(BrokerError::Draining))
-            }
-            Request::StartBackup { reply } => {
-                let created_at = state.engine().record().clock_offset.wall(batch.now);
-                let bytes = state.statistics().total_depth().bytes;
-                prepare_response(reply, self.backups.start(&mut state.replica_mut().store, created_at, bytes))
-            }
-            Request::IsRepeat { id, reply } => {
-                let prior = state.engine().prior_result(&id);
-                prepare_response(
-                    reply,
-                    Ok(matches!(prior, Some(PriorResult::Completed(_) | PriorResult::OutcomeUnknown))),
-                )
-            }
-            Request::StartWatch { reply } if self.streams.is_draining() => {
-                prepare_response(reply, Err(BrokerError::Draining))
-            }
-            Request::StartWatch { reply } => prepare_response(reply, Ok(batch.now)),
+        let context = Context {
+            state: &mut self.state,
+            batch,
+            caller,
+            found,
+            streams: &mut self.streams,
+            dispatcher: &mut self.dispatcher,
+            pager: &mut self.pager,
+            dead_letters: &self.dead_letters,
+            purges: &mut self.purges,
+            backups: &mut self.backups,
+            schedules: &mut self.cron,
         };
-        // Reads and errors wait too, because they may reflect commands that are not yet durable.
-        batch.send_after_commit(response);
+        if let Some(response) = request.run(context) {
+            batch.send_after_commit(response);
+        }
     }
 
     /// Handles an event. Returns whether it asks the broker to stop.
@@ -583,7 +363,7 @@ impl Coordinator {
 
     /// Whether the next step is likely to take milliseconds.
     pub(crate) fn has_long_work(&self) -> bool {
-        self.publisher.has_large_publish() || self.has_chunked_work()
+        self.waiting.has_large_publish() || self.has_chunked_work()
     }
 
     /// The last stages of an entry: moves dead letters, trims overfull queues, leases ready messages, and
@@ -606,13 +386,13 @@ impl Coordinator {
     pub(crate) fn trim(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
         batch.begin_stage(Stage::DeadLetters);
         self.trimmer.run(&mut self.state, batch)?;
-        self.publisher.release_responses(&mut self.state, batch, &mut self.trimmer);
+        self.waiting.release_responses(&mut self.state, batch, &mut self.trimmer);
         Ok(())
     }
 
     /// Whether work is left that a call waits for, and that must be done even during a shutdown.
     pub(crate) fn has_work_for_calls(&self) -> bool {
-        self.has_chunked_work() || self.faults.has_work() || self.trimmer.has_work(&self.state)
+        self.has_chunked_work() || self.waiting.has_work() || self.trimmer.has_work(&self.state)
     }
 
     /// Whether any other work is left that no event or timer would wake the task for.
@@ -680,11 +460,6 @@ impl Coordinator {
 
     /// Whether no call, trim, release or purge is waiting for a later entry.
     pub(crate) fn is_idle(&self) -> bool {
-        self.publisher.is_idle()
-            && self.trimmer.is_idle()
-            && self.streams.is_idle()
-            && self.purges.is_empty()
-            && self.faults.is_empty()
-            && self.held_acks.is_empty()
+        self.waiting.is_empty() && self.trimmer.is_idle() && self.streams.is_idle() && self.purges.is_empty()
     }
 }

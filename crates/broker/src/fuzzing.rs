@@ -4,6 +4,7 @@
 //! executes none of them. Every call fails as in a shutdown, except that looking up a queue returns an empty
 //! one.
 
+use std::any::Any;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
@@ -15,14 +16,28 @@ use bbq_types::{
 };
 use tokio::sync::mpsc;
 
+use super::admin::consumers::ConsumerListRequest;
+use super::admin::explain::requests::ExplainRequest;
+use super::admin::peek::requests::PeekRequest;
+use super::admin::requests::{HoldRequest, QueueRequest};
+use super::admin::tokens::TokenRequest;
+use super::admin::topics::NamedBinding;
+use super::admin::topics::TopicRequest;
 use super::clock::ClockView;
-use super::handle::{Handle, HandleState, Request};
+use super::cron::requests::ScheduleRequest;
+use super::dispatch::requests::{ConsumerRequest, ReceiveTimeout};
+use super::dispatch::types::{ConsumerOptions, Settlement};
+use super::handle::{Handle, HandleState};
 use super::inbox::{QueuedRequest, SharedInbox};
+use super::jobs::requests::JobRequest;
 use super::maintenance::attributes::dead_letter_source;
+use super::maintenance::requests::MaintenanceRequest;
+use super::publish::requests::PublishRequest;
+use super::publish::types::{Atomicity, PublishCall, Target, TargetRange};
+use super::request::Request;
+use super::stats::queue_view::QueueView;
+use super::stats::requests::StatsRequest;
 use super::stats::snapshots::{QueueMetrics, StatsPublisher};
-use super::types::{
-    Atomicity, ConsumerOptions, NamedBinding, PublishCall, QueueView, Settlement, Target, TargetRange,
-};
 
 /// The largest response, in bytes.
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
@@ -132,129 +147,185 @@ impl Listener {
 
     fn check_request(&mut self, request: Request) {
         self.request_count += 1;
-        match request {
-            Request::Conditional(_, request) => self.check_request(*request),
-            Request::CreateTopic { topic, .. }
-            | Request::UpdateTopic { topic, .. }
-            | Request::DeleteTopic { topic, .. } => {
-                self.check_topic(&topic);
-            }
-            Request::Bind { topic, binding, .. } | Request::Unbind { topic, binding, .. } => {
-                self.check_binding(&topic, &binding);
-            }
+        let mut unchecked: Option<Box<dyn Any>> = Some(request.body);
+        self.check_if(&mut unchecked, Self::check_consumer_request);
+        self.check_if(&mut unchecked, Self::check_job_request);
+        self.check_if(&mut unchecked, Self::check_queue_request);
+        self.check_if(&mut unchecked, Self::check_maintenance_request);
+        self.check_if(&mut unchecked, Self::check_hold_request);
+        self.check_if(&mut unchecked, Self::check_peek_request);
+        self.check_if(&mut unchecked, Self::check_explain_request);
+        self.check_if(&mut unchecked, Self::check_topic_request);
+        self.check_if(&mut unchecked, Self::check_schedule_request);
+        self.check_if(&mut unchecked, |this, ConsumerListRequest::Consumers { queue, .. }| {
+            queue.iter().for_each(|queue| this.check_queue(queue));
+        });
+        self.check_if(&mut unchecked, |_, PublishRequest::IsRepeat { reply, .. }| _ = reply.send(Ok(false)));
+        let has_no_bounds = |request: Box<dyn Any>| {
+            request.is::<ReceiveTimeout>() || request.is::<TokenRequest>() || request.is::<StatsRequest>()
+        };
+        // A `MessageRequest` fails here too: the queue is empty, so no message can be selected.
+        assert!(unchecked.is_none_or(has_no_bounds), "the stub has no check for this feature's requests");
+    }
 
-            Request::Subscribe { queue, options, .. } => {
+    /// Takes the request out of `unchecked` and passes it to `check`, if the request is an `R`.
+    fn check_if<R: Any>(&mut self, unchecked: &mut Option<Box<dyn Any>>, check: impl FnOnce(&mut Self, R)) {
+        match unchecked.take().map(<Box<dyn Any>>::downcast) {
+            Some(Ok(request)) => check(self, *request),
+            Some(Err(other)) => *unchecked = Some(other),
+            None => {}
+        }
+    }
+
+    fn check_consumer_request(&mut self, request: ConsumerRequest) {
+        match request {
+            ConsumerRequest::Subscribe { queue, options, .. } => {
                 self.check_queue(&queue);
                 self.check_options(&options, self.bounds.in_flight_messages, self.bounds.in_flight_bytes);
             }
-            Request::Receive { queue, options, .. } => {
+            ConsumerRequest::Receive { queue, options, .. } => {
                 self.check_queue(&queue);
                 self.check_options(&options, 1000, RESPONSE_BYTES_MAX);
             }
-            Request::Settle { queue, receipts, settlement: kind, .. } => {
+            ConsumerRequest::Settle { queue, receipts, settlement: kind, .. } => {
                 self.check_queue(&queue);
                 assert!((1..=self.bounds.items).contains(&receipts.len()));
                 check_settlement(&receipts, &kind);
             }
-            Request::Leave { queue, receipts, .. } => {
+            ConsumerRequest::Leave { queue, receipts, .. } => {
                 self.check_queue(&queue);
                 assert!((1..=self.bounds.items).contains(&receipts.len()));
             }
-            Request::SuspendLeases { .. } | Request::ResumeLeases { .. } => {
+            ConsumerRequest::SuspendLeases { .. } | ConsumerRequest::ResumeLeases { .. } => {
                 unreachable!("no RPC sends these")
             }
-            Request::Heartbeat { queue, heartbeat, .. } => {
+            ConsumerRequest::Heartbeat { queue, heartbeat, .. } => {
                 self.check_queue(&queue);
                 heartbeat.settlements.iter().for_each(|(kind, receipts)| check_settlement(receipts, kind));
             }
-            Request::Create { queue, new: super::NewQueue { settings, .. }, .. } => {
+        }
+    }
+
+    fn check_job_request(&mut self, request: JobRequest) {
+        match request {
+            JobRequest::GetJob { job, .. } | JobRequest::CancelJob { job, .. } => {
+                self.check_queue(&job.queue);
+                assert!((1..=256).contains(&job.id.len()));
+            }
+            JobRequest::Progress { queue, progress, .. } => {
+                self.check_queue(&queue);
+                assert!(progress.iter().all(|(_, progress)| progress.len() <= bbq_types::PROGRESS_BYTES_MAX));
+            }
+            JobRequest::Outcomes { queue, page_request, .. } => {
+                self.check_queue(&queue);
+                assert!((1..=PAGE_MAX).contains(&page_request.count));
+            }
+        }
+    }
+
+    fn check_queue_request(&mut self, request: QueueRequest) {
+        match request {
+            QueueRequest::Create { queue, new: super::NewQueue { settings, .. }, .. } => {
                 self.check_settings(&queue, &settings);
                 assert_eq!(settings.check(), Ok(()));
             }
-            Request::Update { queue, patch, .. } => {
+            QueueRequest::Update { queue, patch, .. } => {
                 self.check_settings(&queue, &patch.settings);
                 assert!(!patch.fields.is_empty() || patch.labels != bbq_types::LabelChange::default());
                 let masked = QueueSettings::default().with(&patch.settings, &patch.fields);
                 assert_eq!(masked, patch.settings, "fields outside the update mask must keep their defaults");
             }
-            Request::EnsureDeadLetterQueue { queue, reply } => {
-                self.check_queue(&queue);
-                let _ = reply.send(Ok(()));
-            }
-            Request::Show { queue, reply } => {
+            QueueRequest::Show { queue, reply } => {
                 self.check_queue(&queue);
                 let _ = reply.send(Ok(empty_queue_view(queue)));
             }
-            Request::Delete { queue, .. } | Request::Purge { queue, .. } | Request::Oldest { queue, .. } => {
+            QueueRequest::Delete { queue, .. } => self.check_queue(&queue),
+            QueueRequest::List { page_request, .. } => assert!((1..=PAGE_MAX).contains(&page_request.count)),
+        }
+    }
+
+    fn check_maintenance_request(&mut self, request: MaintenanceRequest) {
+        match request {
+            MaintenanceRequest::EnsureDeadLetterQueue { queue, reply } => {
                 self.check_queue(&queue);
+                let _ = reply.send(Ok(()));
             }
-            Request::Holds { queue, .. } => self.check_queue(&queue),
-            Request::UpdateHold { queue, group, change, .. } => {
+            MaintenanceRequest::Purge { queue, .. } => self.check_queue(&queue),
+            MaintenanceRequest::StartBackup { .. } => {}
+        }
+    }
+
+    fn check_hold_request(&mut self, request: HoldRequest) {
+        match request {
+            HoldRequest::Holds { queue, .. } => self.check_queue(&queue),
+            HoldRequest::UpdateHold { queue, group, change, .. } => {
                 self.check_queue(&queue);
                 let (bbq_types::Group::Kind(text) | bbq_types::Group::Key { text, .. }) = group;
                 assert!((1..=256).contains(&text.len()) && change != super::HoldChange::default());
             }
-            Request::Explain { queue, message, .. } => {
-                self.check_queue(&queue);
-                assert!(message.is_none(), "the queue is empty: there is no message to explain");
-            }
-            Request::Find { queue, sequences, bytes, .. } => {
+        }
+    }
+
+    fn check_peek_request(&mut self, request: PeekRequest) {
+        match request {
+            PeekRequest::Oldest { queue, .. } => self.check_queue(&queue),
+            PeekRequest::Find { queue, sequences, bytes, .. } => {
                 self.check_queue(&queue);
                 assert!((1..=self.bounds.items).contains(&sequences.len()) && (1..=4 << 20).contains(&bytes));
             }
-            Request::List { page_request, .. } | Request::ListTopics { page_request, .. } => {
+            PeekRequest::Peek { queue, page_request, bytes, .. }
+            | PeekRequest::PeekFailed { queue, page_request, bytes, .. } => {
+                self.check_queue(&queue);
+                assert!((1..=PAGE_MAX).contains(&page_request.count) && (1..=4 << 20).contains(&bytes));
+            }
+            PeekRequest::Leases { queue, page_request, .. } => {
+                self.check_queue(&queue);
                 assert!((1..=PAGE_MAX).contains(&page_request.count));
             }
-            Request::ExplainRoute { topic, .. } => self.check_topic(&topic),
-            Request::ExplainMissing { queue, .. }
-            | Request::ScheduleMessage { queue, .. }
-            | Request::DeleteSchedule { queue, .. } => {
+        }
+    }
+
+    fn check_explain_request(&mut self, request: ExplainRequest) {
+        match request {
+            ExplainRequest::Explain { queue, message, .. } => {
+                self.check_queue(&queue);
+                assert!(message.is_none(), "the queue is empty: there is no message to explain");
+            }
+            ExplainRequest::ExplainMissing { queue, .. } => self.check_queue(&queue),
+            ExplainRequest::ExplainRoute { topic, .. } => self.check_topic(&topic),
+        }
+    }
+
+    fn check_topic_request(&mut self, request: TopicRequest) {
+        match request {
+            TopicRequest::CreateTopic { topic, .. }
+            | TopicRequest::UpdateTopic { topic, .. }
+            | TopicRequest::DeleteTopic { topic, .. } => self.check_topic(&topic),
+            TopicRequest::Bind { topic, binding, .. } | TopicRequest::Unbind { topic, binding, .. } => {
+                self.check_binding(&topic, &binding);
+            }
+            TopicRequest::ListTopics { page_request, .. } => {
+                assert!((1..=PAGE_MAX).contains(&page_request.count));
+            }
+        }
+    }
+
+    fn check_schedule_request(&mut self, request: ScheduleRequest) {
+        match request {
+            ScheduleRequest::ScheduleMessage { queue, .. }
+            | ScheduleRequest::DeleteSchedule { queue, .. } => {
                 self.check_queue(&queue);
             }
-            Request::Consumers { queue, .. } | Request::ListSchedules { queue, .. } => {
+            ScheduleRequest::ListSchedules { queue, .. } => {
                 queue.iter().for_each(|queue| self.check_queue(queue));
             }
-            Request::PutSchedule { name, spec, .. } => {
+            ScheduleRequest::PutSchedule { name, spec, .. } => {
                 self.check_queue(&spec.queue);
                 self.check_message(&spec.message);
                 assert_eq!(name.namespace(), spec.queue.namespace());
                 assert!(super::Timetable::parse(&spec.cron, &spec.time_zone).is_ok());
             }
-            Request::Peek { queue, page_request, bytes, .. }
-            | Request::PeekFailed { queue, page_request, bytes, .. } => {
-                self.check_queue(&queue);
-                assert!((1..=PAGE_MAX).contains(&page_request.count) && (1..=4 << 20).contains(&bytes));
-            }
-            Request::Leases { queue, page_request, .. } => {
-                self.check_queue(&queue);
-                assert!((1..=PAGE_MAX).contains(&page_request.count));
-            }
-            Request::GetJob { job, .. } | Request::CancelJob { job, .. } => {
-                self.check_queue(&job.queue);
-                assert!((1..=256).contains(&job.id.len()));
-            }
-            Request::Progress { queue, progress, .. } => {
-                self.check_queue(&queue);
-                assert!(progress.iter().all(|(_, progress)| progress.len() <= bbq_types::PROGRESS_BYTES_MAX));
-            }
-            Request::Outcomes { queue, page_request, .. } => {
-                self.check_queue(&queue);
-                assert!((1..=PAGE_MAX).contains(&page_request.count));
-            }
-            Request::IsRepeat { reply, .. } => _ = reply.send(Ok(false)),
-            Request::ReceiveTimeout(_)
-            | Request::RequireVersion { .. }
-            | Request::ChangeTokens { .. }
-            | Request::ForceTokens { .. }
-            | Request::History { .. }
-            | Request::ShowSchedule { .. }
-            | Request::StartWatch { .. }
-            | Request::StartBackup { .. } => {}
-            Request::MoveMessages { .. }
-            | Request::DeleteMessages { .. }
-            | Request::PromoteMessages { .. } => {
-                panic!("the queue is empty, so no message can be selected");
-            }
+            ScheduleRequest::ShowSchedule { .. } => {}
         }
     }
 

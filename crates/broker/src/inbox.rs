@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 
 use super::events::BrokerEvent;
 use super::fair_queue::FairQueue;
-use super::types::PublishCall;
 use crate::limits::{CallerName, Closed, FairSemaphore, Permit};
+use crate::publish::types::PublishCall;
 
 /// The queues of publishes and of requests `R`, with the permits that bound them. Shared with the broker task.
 pub(crate) struct SharedInbox<R> {

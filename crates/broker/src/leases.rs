@@ -17,7 +17,7 @@ use super::batch::{Batch, CHUNK_MESSAGES};
 use super::error::BrokerError;
 use super::jobs::reports::PendingResults;
 use super::state::State;
-use super::types::{FailedReceipt, Settlement};
+use crate::dispatch::types::{FailedReceipt, Settlement};
 
 /// The length of error text that fits into what a message is charged for on disk beside its content.
 const LOW_DISK_TEXT_BYTES: usize = 32;

@@ -4,6 +4,7 @@
 //! without I/O and fills a `batch` by applying commands to the `state`. The task appends the batch as one log
 //! entry and fills the next one while the first is being committed, which amounts to group commit. The
 //! features are in `publish`, `dispatch`, `leases`, `jobs`, `paging`, `cron`, `admin`, `maintenance` and `stats`.
+//! Each feature declares its own requests and their types; see `request`. `waiting` has the calls that cannot run yet.
 //! In a cluster, `node` runs a broker whenever this node is the leader.
 //!
 //! Invariants:
@@ -25,6 +26,7 @@ mod accounts;
 mod admin;
 mod batch;
 mod bodies;
+mod call;
 mod clock;
 mod coordinator;
 mod cron;
@@ -43,16 +45,16 @@ mod limits;
 mod maintenance;
 mod node;
 mod overflow;
-mod page_faults;
 mod paging;
 mod publish;
 mod reads;
+mod request;
 mod settings;
 mod state;
 mod stats;
 mod status;
 mod task;
-mod types;
+mod waiting;
 mod waits;
 
 pub use accounts::{Capacity, Exceeded, Limit, LoneNamespace, Pool};
@@ -60,10 +62,17 @@ pub use admin::consumers::{ConsumerPosition, ConsumerView};
 pub use admin::explain::{ExplainTarget, RouteExplanation};
 pub use admin::explanation::Explanation;
 pub use admin::holds::{HoldChange, HoldView, PauseChange};
+pub use admin::peek::types::{LeaseView, MessageState, PeekedMessage, Waiting};
+pub use admin::topics::{NamedBinding, TopicView};
+pub use admin::types::{
+    IfReplaced, MessageMove, MoveResult, NewQueue, Patch, SelectedMessage, TargetFull, UpdatedQueue,
+};
 pub use bbq_engine::{AttemptEnd, Depth};
 pub use bbq_raft::replica::RecoveryError;
 pub use bbq_store::{Backup, LogKey};
 pub use bbq_types::Credit;
+pub use bbq_types::Disconnect;
+pub use call::{IfMissing, Page, PageRequest, Precondition, RunMode};
 pub use clock::{ClockView, WallClock, wall as wall_clock};
 pub use cron::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec, Timetable, TimetableError};
 pub use dispatch::delivery::{
@@ -71,6 +80,9 @@ pub use dispatch::delivery::{
 };
 pub use dispatch::heartbeat::{Heartbeat, HeartbeatResult};
 pub use dispatch::progress::ResponseNumber;
+pub use dispatch::types::{
+    ConsumerOptions, FailedReceipt, Receipts, Results, Settlement, WorkerState, WorkerStatus,
+};
 pub use dispatch::unsent::UnsentCounters;
 pub use error::{BrokerError, Stopped};
 pub use handle::Handle;
@@ -82,20 +94,15 @@ pub use maintenance::attributes::{
 };
 pub use maintenance::stalled::StallReason;
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
+pub use publish::types::{AfterRefusal, Part, PartResult, Refusal, Routed, Submission, Target, TopicResult};
 pub use reads::REPAIR_WAIT_MAX;
 pub use settings::BrokerSettings;
 pub use stats::activity::Activity;
 pub use stats::history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
+pub use stats::queue_view::{CircuitView, HoldCounts, QueueView};
 pub use stats::removals::{Dropped, RemovalReason};
 pub use stats::snapshots::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
-pub use types::{
-    AfterRefusal, CircuitView, ConsumerOptions, Disconnect, FailedReceipt, HoldCounts, IfMissing, IfReplaced,
-    LeaseView, MessageMove, MessageState, MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part,
-    PartResult, Patch, PeekedMessage, Precondition, QueueView, Receipts, Refusal, Results, Routed, RunMode,
-    SelectedMessage, Settlement, Submission, Target, TargetFull, TopicResult, TopicView, UpdatedQueue,
-    Waiting, WorkerState, WorkerStatus,
-};
 
 #[cfg(test)]
 mod tests;

@@ -25,8 +25,9 @@ use super::stats::activity::{Activity, Statistics};
 use super::stats::latency::Latencies;
 use super::stats::recent::{QueueEvent, RecentEvent, RecentEvents, RecentPast};
 use super::stats::removals::{RemovalLog, RemovalReason};
-use super::types::{HoldCounts, IfMissing, Precondition, QueueView};
 use super::waits::{Waits, Wake, Work};
+use crate::call::{IfMissing, Precondition};
+use crate::stats::queue_view::{HoldCounts, QueueView};
 
 /// The state that the coordinator's components share.
 pub(crate) struct State {

@@ -25,14 +25,15 @@ use super::coordinator::Coordinator;
 use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
-use super::handle::{Handle, HandleState, Request};
+use super::handle::{Handle, HandleState};
 use super::in_flight::InFlight;
 use super::inbox::{Inbox, QueuedRequest, SharedInbox};
+use super::request::Request;
 use super::settings::BrokerSettings;
 use super::stats::gauges::DiskSpaceReporter;
 use super::stats::snapshots::{QueueMetrics, QueueMetricsSender, StatsPublisher};
 use super::stats::{gauges, snapshots};
-use super::types::Waiting;
+use crate::admin::peek::types::Waiting;
 use crate::limits::FairSemaphore;
 #[cfg(test)]
 use crate::tests::stored_journals::record::note_entry;

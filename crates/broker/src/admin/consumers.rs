@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use bbq_types::{Consumer, Credit, LeaseOwnerId, QueueName, QueueOrigin, Sequence, Timestamp};
 
+use crate::batch::{Outgoing, prepare_response};
 use crate::error::BrokerError;
+use crate::handle::requests;
+use crate::request::{Context, FeatureRequest};
 use crate::state::State;
 
 /// The most held messages that a view names.
@@ -75,4 +78,27 @@ pub(crate) fn list(
         })
     });
     Ok(views.take(count).collect())
+}
+
+requests! {
+    /// The request for the list.
+    enum ConsumerListRequest;
+
+    /// Lists up to `count` consumers of one queue or of all, by queue name.
+    Consumers => pub fn consumers(
+        queue: Option<QueueName>, after: Option<ConsumerPosition>, count: usize
+    ) -> Vec<ConsumerView>;
+}
+
+impl FeatureRequest for ConsumerListRequest {
+    fn run(self: Box<Self>, context: Context<'_>) -> Option<Outgoing> {
+        let Context { state, batch, .. } = context;
+        let response = match *self {
+            Self::Consumers { queue, after, count, reply } => {
+                batch.count_listing();
+                prepare_response(reply, list(state, batch.now, queue.as_ref(), after.as_ref(), count))
+            }
+        };
+        Some(response)
+    }
 }

@@ -9,8 +9,10 @@ pub(super) mod explanation;
 pub(super) mod holds;
 pub(super) mod peek;
 mod redrive_mark;
+pub(super) mod requests;
 pub(super) mod tokens;
 pub(super) mod topics;
+pub(super) mod types;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,17 +27,16 @@ use bbq_types::{
 };
 use std::collections::BTreeSet;
 
+use self::types::{MessageMove, MoveResult, NewQueue, Patch, SelectedMessage, TargetFull, UpdatedQueue};
 use super::batch::Batch;
 use super::error::BrokerError;
 use super::maintenance::attributes::{content_for_move, with_body};
 use super::overflow::Incoming;
 use super::state::State;
-use super::types::{
-    MessageMove, MoveResult, NewQueue, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage,
-    TargetFull, UpdatedQueue,
-};
 use crate::accounts::{Pool, quota_namespace_for};
+use crate::call::{Page, PageRequest, RunMode};
 use crate::stats::activity::Activity;
+use crate::stats::queue_view::QueueView;
 
 /// Creates a queue. Succeeds without a change if it already exists with the same settings, and has
 /// the given labels.

@@ -4,12 +4,14 @@
 //! replace a leaked token. The number of tokens is bounded, so they cannot fill the reserve. For the same
 //! reason they may take a quarter of the memory for state, however much of it other things use.
 
-use bbq_types::{Command, RowChange, RowKind};
+use bbq_types::{ClusterVersion, Command, RowChange, RowKind};
 
 use crate::batch::{Batch, Outgoing, prepare_response};
+use crate::call::Reply;
 use crate::error::BrokerError;
+use crate::handle::requests;
+use crate::request::{Context, FeatureRequest};
 use crate::state::State;
-use crate::types::Reply;
 
 /// Like [`force`], but refuses to add tokens at their memory limit.
 pub(crate) fn change(
@@ -41,4 +43,32 @@ pub(crate) fn force(
         committed.send_replace(rows);
         _ = reply.send(Ok(()));
     }))
+}
+
+requests! {
+    /// A request that changes access tokens, or checks that a token may have a feature.
+    enum TokenRequest;
+
+    /// Writes and deletes access tokens atomically. When it returns, [`tokens`](Self::tokens) has the change.
+    ChangeTokens => pub fn change_tokens(changes: Vec<RowChange>) -> ();
+    /// Like `change_tokens`, but also at the memory limit. For the admin token that an operator recovers.
+    ForceTokens => pub fn force_tokens(changes: Vec<RowChange>) -> ();
+    /// Fails unless the cluster version allows `feature`. The version never falls, so a success stays true.
+    RequireVersion => pub fn require_version(feature: &'static str, required: ClusterVersion) -> ();
+}
+
+impl FeatureRequest for TokenRequest {
+    fn run(self: Box<Self>, context: Context<'_>) -> Option<Outgoing> {
+        let Context { state, batch, .. } = context;
+        let response = match *self {
+            Self::ChangeTokens { changes, reply } => change(state, batch, changes, reply),
+            Self::ForceTokens { changes, reply } => force(state, batch, changes, reply),
+            Self::RequireVersion { feature, required, reply } => {
+                let current = state.engine().version();
+                let refusal = BrokerError::VersionTooLow { feature, required, current };
+                prepare_response(reply, if current < required { Err(refusal) } else { Ok(()) })
+            }
+        };
+        Some(response)
+    }
 }

@@ -5,15 +5,37 @@
 
 use bbq_engine::{Outcome, Topic, TopicOutcome, binding_bytes_max, topic_bytes};
 use bbq_types::{
-    BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, QueueOrigin, TopicCommand, TopicName, TopicRecord,
-    TopicSettings,
+    Attributes, BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, QueueName, QueueOrigin, RoutingPattern,
+    Timestamp, TopicCommand, TopicName, TopicRecord, TopicSettings,
 };
 
 use crate::accounts::Pool;
-use crate::batch::Batch;
+use crate::batch::{Batch, Outgoing, prepare_response};
+use crate::call::{Page, PageRequest};
 use crate::error::BrokerError;
+use crate::handle::requests;
+use crate::request::{Context, FeatureRequest};
 use crate::state::State;
-use crate::types::{NamedBinding, Page, PageRequest, TopicView};
+
+/// A snapshot of a topic.
+#[derive(Clone, Debug)]
+pub struct TopicView {
+    pub name: TopicName,
+    pub created_at: Timestamp,
+    pub settings: bbq_types::TopicSettings,
+    /// Oldest first, each with the origin of its queue.
+    pub bindings: Vec<(NamedBinding, QueueOrigin)>,
+}
+
+/// A binding that refers to its queue by name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedBinding {
+    pub queue: QueueName,
+    /// The pattern that a message's routing key must match.
+    pub pattern: RoutingPattern,
+    /// Attributes that a message must have, with equal values.
+    pub attributes: Attributes,
+}
 
 /// The size limit of a page of topics. The page ends once the bindings of its topics reach this many bytes.
 const PAGE_BYTES_MAX: usize = 1 << 20;
@@ -156,4 +178,47 @@ fn named_binding(state: &State, binding: &Binding) -> Option<(NamedBinding, Queu
     let pattern = pattern.clone();
     let attributes = attributes.clone();
     Some((NamedBinding { queue, pattern, attributes }, record.origin))
+}
+
+requests! {
+    /// A request about topics.
+    enum TopicRequest;
+
+    /// Creates a topic, or returns the existing one. Safe to retry.
+    CreateTopic => pub fn create_topic(topic: TopicName) -> TopicView;
+    /// Replaces the settings of a topic.
+    UpdateTopic => pub fn update_topic(topic: TopicName, settings: bbq_types::TopicSettings) -> TopicView;
+    /// Deletes a topic and its bindings.
+    DeleteTopic => pub fn delete_topic(topic: TopicName) -> ();
+    /// Binds a queue to a topic. Safe to retry; fails if the topic has too many bindings.
+    Bind => pub fn bind(topic: TopicName, binding: NamedBinding) -> ();
+    /// Removes a binding. Fails if the topic has no identical one.
+    Unbind => pub fn unbind(topic: TopicName, binding: NamedBinding) -> ();
+    /// Lists topics in name order.
+    ListTopics => pub fn topics(page_request: PageRequest<String>) -> Page<TopicView, TopicName>;
+}
+
+impl FeatureRequest for TopicRequest {
+    fn run(self: Box<Self>, context: Context<'_>) -> Option<Outgoing> {
+        let Context { state, batch, .. } = context;
+        let response = match *self {
+            Self::CreateTopic { topic, reply } => prepare_response(reply, create(state, batch, topic)),
+            Self::UpdateTopic { topic, settings, reply } => {
+                prepare_response(reply, update(state, batch, &topic, settings))
+            }
+            Self::DeleteTopic { topic, reply } => prepare_response(reply, delete(state, batch, &topic)),
+            Self::Bind { topic, binding, reply } => {
+                prepare_response(reply, bind(state, batch, &topic, binding))
+            }
+            Self::Unbind { topic, binding, reply } => {
+                prepare_response(reply, unbind(state, batch, &topic, binding))
+            }
+            Self::ListTopics { page_request, reply } => {
+                batch.count_listing();
+
+                prepare_response(reply, Ok(list(state, &page_request)))
+            }
+        };
+        Some(response)
+    }
 }

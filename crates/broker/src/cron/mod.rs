@@ -11,6 +11,7 @@
 
 mod clock_steps;
 mod overrun;
+pub(super) mod requests;
 pub(super) mod row;
 pub(super) mod status;
 mod timetable;
@@ -36,8 +37,8 @@ use super::maintenance::attributes::AttributesOnly;
 use super::publish;
 use super::state::State;
 use super::stats::removals::WarningLimiter;
-use super::types::{Page, PageRequest, RunMode};
 use crate::accounts::Pool;
+use crate::call::{Page, PageRequest, RunMode};
 use crate::clock::{EARLIEST_PLAUSIBLE_MS, is_clock_set};
 
 /// The most times that one step handles, whether they fire or are counted as missed.

@@ -28,7 +28,7 @@ use super::unsent::UnsentCounters;
 use crate::batch::{Batch, Outgoing, prepare_response};
 use crate::error::BrokerError;
 
-use crate::types::Reply;
+use crate::call::Reply;
 
 /// How long a message may wait for a slot before it is recalled, and the time between two checks.
 pub(super) const RECALL_AFTER: Millis = Millis(50);

@@ -19,9 +19,10 @@ use tokio::sync::mpsc;
 
 use super::progress::ResponseNumber;
 use super::unsent::UnsentCounters;
+use crate::dispatch::types::FailedReceipt;
 use crate::error::BrokerError;
 use crate::events::BrokerEvent;
-use crate::types::{Disconnect, FailedReceipt};
+use bbq_types::Disconnect;
 
 /// The maximum total size of the deliveries in one response, in bytes. It is below gRPC's default receive
 /// limit of 4 MiB.

@@ -18,11 +18,11 @@ use super::consumers::{Consumers, RECALL_AFTER};
 use super::delivery::StreamEvent;
 use super::progress::ResponseNumber;
 use crate::batch::Batch;
+use crate::dispatch::types::{FailedReceipt, Settlement, WorkerState, WorkerStatus};
 use crate::error::BrokerError;
 use crate::jobs::reports::{cancelled_among, record_progress};
 use crate::leases::{lease_ref, settle};
 use crate::state::State;
-use crate::types::{FailedReceipt, Settlement, WorkerState, WorkerStatus};
 use crate::waits::Work;
 
 /// The most streams that one step checks for messages to recall.

@@ -26,7 +26,7 @@ use bbq_types::{Consumer, Credit, Epoch, LeaseOwnerId, Millis, Sequence, Timesta
 use super::slot::{ConsumerSlot, NewConsumer, SlotPosition, Start, Surplus};
 use super::unsent::UnsentCounters;
 use super::workers::Workers;
-use crate::types::WorkerStatus;
+use crate::dispatch::types::WorkerStatus;
 
 /// How many consumers are examined when searching for one that should take a retry or a suspect.
 const SCAN_MAX: usize = 64;

@@ -9,7 +9,7 @@ use bbq_types::{Consumer, Credit, Millis, SessionId, WorkerId};
 
 use super::prefetch::Prefetch;
 use super::unsent::UnsentCounters;
-use crate::types::{WorkerState, WorkerStatus};
+use crate::dispatch::types::{WorkerState, WorkerStatus};
 
 /// The longest round trip that is allowed for before a message is recalled.
 const ROUND_TRIP_MAX: Millis = Millis(250);

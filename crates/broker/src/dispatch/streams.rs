@@ -25,12 +25,14 @@ use super::progress::StreamProgress;
 use super::slot::NewConsumer;
 use super::unsent::{UnsentCounters, UnsentShares};
 use crate::batch::{Batch, CHUNK_MESSAGES, Outgoing, prepare_response};
+use crate::call::Reply;
+use crate::dispatch::types::{ConsumerOptions, FailedReceipt};
 use crate::error::BrokerError;
 use crate::leases::ParsedReceipts;
 use crate::limits::CallerName;
 use crate::state::State;
 use crate::stats::recent::QueueEvent;
-use crate::types::{ConsumerOptions, Disconnect, FailedReceipt, Reply};
+use bbq_types::Disconnect;
 
 /// The maximum number of streams checked for overdue unsent batches in one step of the event loop. Most
 /// checks find nothing to withdraw.

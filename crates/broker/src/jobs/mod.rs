@@ -1,13 +1,13 @@
 //! Messages with an id: asking about them, cancelling them, and which of them may be replaced or redriven.
 //!
-//! A call that names ids runs once `page_faults` has looked them up, and has paged their messages in. It gets
+//! A call that names ids runs once `waiting::page_faults` has looked them up, and has paged their messages in. It gets
 //! their records as [`FoundIds`], which are current only until the next command.
 //!
 //! Invariant: only its publisher, or a caller who may manage the queue, reads, replaces or cancels a message.
 
 pub(crate) mod budget;
-pub(crate) mod held_acks;
 pub(crate) mod reports;
+pub(crate) mod requests;
 pub(crate) mod status;
 pub(crate) mod watchers;
 
@@ -22,12 +22,13 @@ use bbq_types::{
 use self::status::{JobState, JobStatus};
 use self::watchers::{Changed, WaitFor};
 use crate::accounts::Pool;
+use crate::admin::types::{IfReplaced, MessageMove};
 use crate::batch::{Batch, Outgoing, prepare_response};
+use crate::call::{Page, PageRequest, Reply};
 use crate::dispatch::delivery::StreamEvent;
 use crate::error::BrokerError;
 use crate::maintenance::attributes::dead_letter_source;
 use crate::state::State;
-use crate::types::{IfReplaced, MessageMove, Page, PageRequest, Reply};
 
 /// Names a message by its id, and says who asks.
 #[derive(Clone, Debug)]

@@ -7,5 +7,6 @@ pub(super) mod dates;
 pub(super) mod dead_letters;
 pub(super) mod expiry;
 pub(super) mod purge;
+pub(super) mod requests;
 pub(super) mod stalled;
 pub(super) mod trim;

@@ -9,10 +9,10 @@ use bbq_engine::{Outcome, Queue};
 use bbq_types::{Command, MessageRef, QueueId, QueueName, Sequence};
 
 use crate::batch::{Batch, CHUNK_MESSAGES, prepare_response};
+use crate::call::Reply;
 use crate::error::{BrokerError, Stopped};
 use crate::paging::{Fetch, Fetched, Selection};
 use crate::state::State;
-use crate::types::Reply;
 
 /// The purges in progress, next first.
 #[derive(Default)]

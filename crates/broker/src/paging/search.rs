@@ -13,7 +13,7 @@ use bbq_engine::Queue;
 use bbq_store::{ReadError, Reader, Store};
 use bbq_types::{DeliveryState, LaneKind, PageEntry, PageRecord, QueueId, Sequence};
 
-use crate::types::MessageState;
+use crate::admin::peek::types::MessageState;
 
 /// The messages that a search is for.
 #[derive(Clone)]

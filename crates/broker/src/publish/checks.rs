@@ -15,10 +15,11 @@ use bbq_types::{
 };
 
 use crate::accounts::{Account, Demand, Pool};
+use crate::dispatch::types::Receipts;
 use crate::error::BrokerError;
 use crate::overflow::estimate_drops;
+use crate::publish::types::{PublishCall, Target, TargetRange};
 use crate::state::State;
-use crate::types::{PublishCall, Receipts, Target, TargetRange};
 use crate::{jobs, leases};
 
 /// Checks a call as a whole. If it passes, its messages move into the publication.
@@ -84,7 +85,7 @@ pub(super) fn uses_key_lanes(state: &State, messages: &[Content], fanouts: &[Fan
 
 /// Resolves the call's targets to queues. Fails if routing exceeds the budget of one call, or if a message would not
 /// be stored as it asks.
-pub(super) fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanout>, BrokerError> {
+pub(crate) fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanout>, BrokerError> {
     let mut all_fanouts = SmallList::new();
     let mut budget = route_budget(state);
     for TargetRange { target, from, count, attributes } in &call.targets {
@@ -119,11 +120,11 @@ pub(super) fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanou
     Ok(all_fanouts)
 }
 
-pub(super) fn route_budget(state: &State) -> RouteBudget {
+pub(crate) fn route_budget(state: &State) -> RouteBudget {
     RouteBudget { copies: state.settings().routed_messages, comparisons: COMPARISONS_MAX }
 }
 
-pub(super) fn route_topic(
+pub(crate) fn route_topic(
     state: &State,
     topic: &TopicName,
     key: &RoutingKey,

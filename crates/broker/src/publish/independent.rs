@@ -24,8 +24,8 @@ use super::checks::{
 use crate::accounts::Demand;
 use crate::error::BrokerError;
 use crate::jobs;
+use crate::publish::types::{AfterRefusal, Atomicity, PublishCall, Refusal, Target, TargetRange};
 use crate::state::State;
-use crate::types::{AfterRefusal, Atomicity, PublishCall, Refusal, Target, TargetRange};
 
 /// The queues that a message goes to, or why it goes to none.
 type Route<'a> = Result<SmallList<&'a Queue>, BrokerError>;

@@ -4,127 +4,57 @@
 //! - A call is applied atomically as one `Command::Publish`, or not at all. An independent publish first
 //!   leaves out the messages that it cannot store; see `independent`.
 //! - A repeated call with the same idempotency key gets the original result.
-//! - The response to a publish that overfills a DROP_OLDEST queue waits until the queue has been trimmed; see
-//!   `maintenance::trim`. Publishers therefore cannot outrun the trimming.
+//!
+//! `waiting` has the places where a publish or its response can wait.
 
-mod checks;
+pub(crate) mod checks;
 mod independent;
+pub(crate) mod requests;
+pub(crate) mod types;
 
 use std::collections::BTreeSet;
 
 use bbq_engine::{Outcome, PriorResult, PublishError};
 use bbq_store::DiskSpace;
 use bbq_types::{
-    Command, Content, Durability, Fanout, FoundIds, IdKey, ProducerRequest, Publication, Published, QueueId,
+    Command, Content, Durability, Fanout, FoundIds, IdKey, ProducerRequest, Publication, Published,
     QueueName, Sequence, SmallList,
 };
 
 pub(super) use self::checks::check_envelopes;
-use self::checks::{check_limits, check_replacements, prepare, route, stale_receipt_error, uses_key_lanes};
-use super::batch::{Batch, Outgoing, prepare_response};
+use self::checks::{check_limits, check_replacements, prepare, stale_receipt_error, uses_key_lanes};
+use self::types::{
+    Atomicity, PartResult, PublishCall, Refusal, Routed, Submitted, Target, TargetRange, TopicResult,
+};
+use super::batch::{Batch, prepare_response};
 use super::error::BrokerError;
-use super::handle::Request;
-use super::inbox::SharedInbox;
 use super::jobs::reports::PendingResults;
 use super::maintenance::trim::Trimmer;
 use super::state::State;
-use super::types::{
-    Atomicity, PartResult, PublishCall, Refusal, Routed, Submitted, Target, TargetRange, TopicResult,
-};
 use super::{jobs, paging};
-use crate::limits::{CallerName, MemtableUsage, Permit};
+use crate::limits::{CallerName, MemtableUsage};
+use crate::waiting::held_responses::HeldResponse;
 
-/// The number of message copies above which a publish counts as large. A large publish is deferred; see
-/// [`Publisher::admit_next`].
-const LARGE_PUBLISH_COPIES: u64 = 4096;
-
-/// A large publish that waits for earlier entries to become durable.
-struct LargePublish {
-    caller: CallerName,
-    call: PublishCall,
-    /// The log index that must be durable first.
-    after_index: u64,
-}
-
-/// The response to a publish that was applied, and that overfilled DROP_OLDEST queues.
-struct HeldResponse {
-    /// The queues that have yet to be trimmed.
-    queues: Vec<QueueId>,
-    response: Outgoing,
-    durability: Durability,
-    /// Keeps the call counted in the inbox.
-    _permit: Permit<CallerName>,
-}
-
-/// Admits publishes from the inbox and applies them. Holds those that have to wait.
+/// Decides which callers may publish, and applies their publishes.
 #[derive(Default)]
 pub(crate) struct Publisher {
-    /// An admitted publish that must not start yet. Other publishes wait behind it, to keep their order.
-    deferred_large: Option<LargePublish>,
     /// The bytes that each caller has added to the memtable.
     memtable_usage: MemtableUsage,
-    held_responses: Vec<HeldResponse>,
     /// The callers whose delayed messages have outrun the pager. They wait until it has caught up.
     awaiting_pager: BTreeSet<CallerName>,
 }
 
 impl Publisher {
-    /// Whether no admitted publish is waiting.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.held_responses.is_empty() && self.deferred_large.is_none()
-    }
-
-    pub(crate) fn has_large_publish(&self) -> bool {
-        self.deferred_large.is_some()
-    }
-
     /// Whether `caller` may publish now. Once the memtable is half full, a caller must wait for a checkpoint
     /// if its own bytes in the memtable exceed the free space.
     pub(crate) fn admits(&self, state: &State, caller: &CallerName) -> bool {
         let limit = state.store().options().memtable_publish_bytes_max;
         let free = limit.saturating_sub(state.store().memtable_bytes());
         let is_half_full = free < limit / 2;
-        self.deferred_large.is_none()
-            && free > 0
+        free > 0
             && !self.awaiting_pager.contains(caller)
             && state.store().disk_space() != DiskSpace::Unknown
             && (!is_half_full || self.memtable_usage.held_by(caller) <= free)
-    }
-
-    /// Takes the next publish from the inbox that may go into `batch`.
-    ///
-    /// A publish to thousands of queues takes tens of milliseconds and cannot be split. It lets the other
-    /// callers and destinations have one turn, and starts only once all earlier entries are durable, so that
-    /// it does not delay their responses.
-    pub(crate) fn admit_next(
-        &mut self,
-        inbox: &SharedInbox<Request>,
-        state: &State,
-        batch: &Batch,
-        is_held_up: impl Fn(&CallerName) -> bool,
-    ) -> Option<(CallerName, PublishCall)> {
-        let commit_index = state.replica().journal.commit_index();
-        if self.deferred_large.is_some() {
-            let publish = self.deferred_large.take_if(|publish| publish.after_index <= commit_index)?;
-            return Some((publish.caller, publish.call));
-        }
-        let (caller, call) = loop {
-            let (caller, call) =
-                inbox.next_publish(|caller| self.admits(state, caller) && !is_held_up(caller))?;
-            if copies_bound(state, &call) <= LARGE_PUBLISH_COPIES {
-                return Some((caller, call));
-            }
-            if call.has_given_way {
-                break (caller, call);
-            }
-            inbox.put_back_publish(&caller, PublishCall { has_given_way: true, ..call });
-        };
-        let after_index = state.replica().last_id().index + u64::from(!batch.is_empty());
-        if after_index > commit_index && is_large_publish(state, &call) {
-            self.deferred_large = Some(LargePublish { caller, call, after_index });
-            return None;
-        }
-        Some((caller, call))
     }
 
     pub(crate) fn on_pager_caught_up(&mut self) {
@@ -139,7 +69,7 @@ impl Publisher {
         self.memtable_usage.end_checkpoint();
     }
 
-    /// Applies an admitted call and responds, unless the response has to wait for a queue to be trimmed.
+    /// Applies an admitted call and responds. Returns the response instead if it must wait for a trim.
     pub(crate) fn submit(
         &mut self,
         state: &mut State,
@@ -147,9 +77,10 @@ impl Publisher {
         trimmer: &mut Trimmer,
         caller: &CallerName,
         call: PublishCall,
-    ) {
+    ) -> Option<HeldResponse> {
         if let Err(error) = state.check_preconditions(&call.preconditions) {
-            return send_response(batch, call, Err(error), Durability::Synced);
+            send_response(batch, call, Err(error), Durability::Synced);
+            return None;
         }
         if call.id.is_some() {
             // The result of a call with an id is retained, so that a retry gets the same answer.
@@ -157,12 +88,13 @@ impl Publisher {
         }
         let memtable_before = state.store().memtable_bytes();
         let pageable_before = paging::pageable_bytes(state);
-        let Some(mut call) = respond_if_repeated(state, batch, call) else { return };
+        let mut call = respond_if_repeated(state, batch, call)?;
         let Applied { fanouts, published, refused } = match publish(state, batch, &mut call) {
             Ok(applied) => applied,
             Err(error) => {
                 record_rejection(state, &error);
-                return send_response(batch, call, Err(error), Durability::Synced);
+                send_response(batch, call, Err(error), Durability::Synced);
+                return None;
             }
         };
         for (_, error) in &refused {
@@ -181,22 +113,12 @@ impl Publisher {
         let queues = fanouts.iter().map(|fanout| fanout.queue);
         let queues: Vec<_> = queues.filter(|&queue| trimmer.is_pending(state, queue)).collect();
         if queues.is_empty() {
-            return send_response(batch, call, Ok(results), durability);
+            send_response(batch, call, Ok(results), durability);
+            return None;
         }
         // A DROP_OLDEST queue has yet to drop older messages to make room for these.
         let response = prepare_response(call.reply, Ok(results));
-        self.held_responses.push(HeldResponse { queues, response, durability, _permit: call.permit });
-    }
-
-    /// Sends the responses whose queues have been trimmed.
-    pub(crate) fn release_responses(&mut self, state: &mut State, batch: &mut Batch, trimmer: &mut Trimmer) {
-        let released = self.held_responses.extract_if(.., |held| {
-            held.queues.retain(|&queue| trimmer.is_pending(state, queue));
-            held.queues.is_empty()
-        });
-        for held in released {
-            send_when_durable(batch, held.response, held.durability);
-        }
+        Some(HeldResponse { queues, response, durability, _permit: call.permit })
     }
 }
 
@@ -252,14 +174,7 @@ fn send_response(
     result: Result<Submitted, BrokerError>,
     durability: Durability,
 ) {
-    send_when_durable(batch, prepare_response(call.reply, result), durability);
-}
-
-fn send_when_durable(batch: &mut Batch, response: Outgoing, durability: Durability) {
-    match durability {
-        Durability::Synced => batch.send_after_commit(response),
-        Durability::Buffered => batch.send_after_write(response),
-    }
+    batch.send_when_durable(prepare_response(call.reply, result), durability);
 }
 
 /// The stored and the refused messages of a call.
@@ -446,23 +361,4 @@ fn idempotency_error(call: &ProducerRequest, prior: &PriorResult) -> BrokerError
             BrokerError::TooManyProducers { owner, producers: *producers }
         }
     }
-}
-
-/// An upper bound on the number of message copies that a call stores, which needs no routing.
-fn copies_bound(state: &State, call: &PublishCall) -> u64 {
-    let upper_bound = |TargetRange { target, count, .. }: &TargetRange| match target {
-        Target::Queue(_) => u64::from(*count),
-        Target::Topic(topic, _) => {
-            let bindings = state.engine().topic(topic).map_or(0, |topic| topic.bindings().len());
-            bindings as u64 * u64::from(*count)
-        }
-    };
-    call.targets.iter().map(upper_bound).sum()
-}
-
-/// Whether a call stores more than `LARGE_PUBLISH_COPIES` message copies.
-fn is_large_publish(state: &State, call: &PublishCall) -> bool {
-    route(state, call).is_ok_and(|fanouts| {
-        fanouts.iter().map(|fanout| u64::from(fanout.count)).sum::<u64>() > LARGE_PUBLISH_COPIES
-    })
 }

@@ -9,6 +9,8 @@ pub(crate) mod activity;
 pub(crate) mod gauges;
 pub(crate) mod history;
 pub(crate) mod latency;
+pub(crate) mod queue_view;
 pub(crate) mod recent;
 pub(crate) mod removals;
+pub(crate) mod requests;
 pub(crate) mod snapshots;

@@ -31,8 +31,8 @@ use crate::clock::ClockView;
 use crate::cron::status::{OverrunRow, ScheduleMetrics};
 use crate::error::BrokerError;
 use crate::state::State;
-use crate::types::CircuitView;
-use crate::types::HoldCounts;
+use crate::stats::queue_view::CircuitView;
+use crate::stats::queue_view::HoldCounts;
 
 /// The minimum time between the starts of two snapshots, and hence the shortest watch interval.
 const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);

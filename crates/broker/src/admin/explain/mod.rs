@@ -6,6 +6,7 @@
 
 mod holds;
 mod limits;
+pub(crate) mod requests;
 mod route;
 
 use bbq_api::proto::BlockedReason as Reason;

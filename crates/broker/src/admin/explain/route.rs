@@ -3,9 +3,9 @@
 use bbq_engine::{COMPARISONS_MAX, Queue, Removals, RouteBudget, RouteError};
 use bbq_types::{LimitExceeded, PackedAttributes, QueueName, QueueOrigin, RoutingKey, TopicName};
 
+use crate::admin::topics::NamedBinding;
 use crate::error::BrokerError;
 use crate::state::State;
-use crate::types::NamedBinding;
 
 /// The most queues or bindings that an explanation names.
 const NAMES_MAX: usize = 10;

@@ -8,6 +8,9 @@
 //! unless they are *paged*; see [`Search`]. All other messages are *untracked*, and are found by scanning
 //! the store.
 
+pub(crate) mod requests;
+pub(crate) mod types;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -18,13 +21,14 @@ use bbq_types::{
     Timestamp,
 };
 
+use self::types::{LeaseView, MessageState, PeekedMessage, Waiting};
 use crate::batch::{Outgoing, prepare_response};
+use crate::call::{Page, PageRequest, Reply};
 use crate::error::BrokerError;
 use crate::paging::{Search, Wanted};
 use crate::reads::{REPAIR_WAIT_MAX, ReadFn, read_with_repair};
 use crate::state::State;
 use crate::stats::latency::{delay_of, first_ready_at};
-use crate::types::{LeaseView, MessageState, Page, PageRequest, PeekedMessage, Reply, Waiting};
 
 /// The maximum number of messages that one peek scans. Without this limit, a filter with few matches could
 /// stall the broker.

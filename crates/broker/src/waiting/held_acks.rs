@@ -9,10 +9,9 @@ use std::collections::VecDeque;
 
 use bbq_types::{Millis, Timestamp};
 
-use crate::handle::Request;
 use crate::limits::{CallerName, Permit};
+use crate::request::Request;
 use crate::state::State;
-use crate::types::Settlement;
 
 const WAIT_MAX: Millis = Millis::seconds(2);
 
@@ -22,22 +21,10 @@ type Call = (Permit<CallerName>, Request);
 #[derive(Default)]
 pub(crate) struct HeldAcks(VecDeque<(Timestamp, Call)>);
 
-fn has_results(request: &Request) -> bool {
-    match request {
-        Request::Conditional(_, request) => has_results(request),
-        Request::Settle { settlement, .. } => matches!(settlement, Settlement::AckWithResults(_)),
-        Request::Heartbeat { heartbeat, .. } => heartbeat
-            .settlements
-            .iter()
-            .any(|(settlement, _)| matches!(settlement, Settlement::AckWithResults(_))),
-        _ => false,
-    }
-}
-
 impl HeldAcks {
     /// Returns `call` unless it has to wait. [`Self::next_call`] then returns it later.
     pub(crate) fn admit(&mut self, state: &State, now: Timestamp, call: Call) -> Option<Call> {
-        if !has_results(&call.1) || self.is_empty() && state.store().has_memory_for_results() {
+        if !call.1.body.has_results() || self.is_empty() && state.store().has_memory_for_results() {
             return Some(call);
         }
         self.0.push_back((now.after(WAIT_MAX), call));

@@ -9,23 +9,21 @@
 //! - A waiting call keeps its place in the inbox, which bounds the number of waiting calls.
 //! - A publish never overtakes a waiting one of the same caller.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bbq_store::{IdDetail, IdLookup, IdLookups, IdQuery};
-use bbq_types::{
-    FoundIds, IdKey, IdRecord, Location, QueueId, QueueName, Receipt, ReceiptFailure, ScheduleName, Sequence,
-};
+use bbq_types::{FoundIds, IdRecord, Location, ScheduleName};
 
-use crate::admin::explain::example_of;
+use super::names::{Names, Pinned, id_queries};
 use crate::batch::Batch;
 use crate::error::Stopped;
-use crate::handle::Request;
 use crate::limits::{CallerName, Permit};
 use crate::maintenance::expiry::holders::{HolderExpiry, possibly_expired};
-use crate::paging::{Among, Fetch, Fetched, Pins, Selection};
+use crate::paging::{Among, Fetch, Fetched, Pins};
+use crate::publish::types::PublishCall;
 use crate::reads::Pending;
+use crate::request::Request;
 use crate::state::State;
-use crate::types::PublishCall;
 use crate::{cron, jobs, publish};
 
 /// Ids with their records on disk.
@@ -37,6 +35,7 @@ const ROUNDS_MAX: usize = 4;
 const ROUND_MESSAGES: usize = 1024;
 
 /// A call from the inbox, or a schedule that is due.
+#[expect(clippy::large_enum_variant, reason = "a box would cost every publish an allocation")]
 pub(crate) enum Call {
     Request(Permit<CallerName>, Request),
     Publish(PublishCall),
@@ -49,9 +48,21 @@ pub(crate) type ReadyCall = (Call, FoundIds);
 impl Call {
     fn id_queries(&self, state: &State) -> Vec<IdQuery> {
         match self {
-            Self::Request(_, request) => id_queries_of(state, request),
-            Self::Publish(call) => queries(publish::id_keys(state, call), IdDetail::Summary),
-            Self::Schedule(name) => queries(cron::id_key(state, name), IdDetail::Summary),
+            Self::Request(_, request) => request.body.id_queries(state),
+            Self::Publish(call) => id_queries(publish::id_keys(state, call), IdDetail::Summary),
+            Self::Schedule(name) => id_queries(cron::id_key(state, name), IdDetail::Summary),
+        }
+    }
+
+    fn name_messages(&self, state: &State, names: &mut Names) {
+        match self {
+            Self::Request(_, request) => request.body.name_messages(state, names),
+            Self::Publish(call) => {
+                for (queue, receipts) in &call.acks {
+                    names.add_receipts(state, queue, receipts);
+                }
+            }
+            Self::Schedule(_) => {}
         }
     }
 
@@ -64,24 +75,6 @@ impl Call {
     fn published_count(&self) -> usize {
         if let Self::Publish(call) = self { call.messages.len().max(1) } else { 0 }
     }
-}
-
-fn id_queries_of(state: &State, request: &Request) -> Vec<IdQuery> {
-    match request {
-        Request::Conditional(_, request) => id_queries_of(state, request),
-        Request::GetJob { job, .. } | Request::CancelJob { job, .. } => {
-            queries(job.key(state), IdDetail::Full)
-        }
-        Request::MoveMessages { messages, .. } => {
-            let keys = messages.iter().filter_map(|moved| jobs::MoveKeys::of(state, moved));
-            queries(keys.flat_map(|keys| keys.source.into_iter().chain([keys.target])), IdDetail::Summary)
-        }
-        _ => Vec::new(),
-    }
-}
-
-fn queries(keys: impl IntoIterator<Item = IdKey>, detail: IdDetail) -> Vec<IdQuery> {
-    keys.into_iter().map(|key| IdQuery::new(key, detail)).collect()
 }
 
 /// The ids and messages that a call needs in memory.
@@ -118,7 +111,7 @@ impl Needs {
             }
         }
         if has_pages {
-            self.names.add_call(state, call);
+            call.name_messages(state, &mut self.names);
         }
     }
 
@@ -133,103 +126,6 @@ impl Needs {
     }
 }
 
-/// The messages of one queue that calls name.
-#[derive(Default)]
-struct Named {
-    sequences: Vec<Sequence>,
-    among: Among,
-}
-
-/// The messages that calls name, by queue.
-#[derive(Default)]
-struct Names(BTreeMap<QueueId, Named>);
-
-impl Names {
-    fn add(
-        &mut self,
-        state: &State,
-        name: &QueueName,
-        among: Among,
-        sequences: impl Iterator<Item = Sequence>,
-    ) {
-        if let Some(queue) = state.engine().queue_by_name(name) {
-            let named = self.0.entry(queue.record().id).or_default();
-            named.sequences.extend(sequences);
-            if among != Among::Delivered {
-                named.among = among;
-            }
-        }
-    }
-
-    fn add_receipts(
-        &mut self,
-        state: &State,
-        name: &QueueName,
-        receipts: &[Result<Receipt, ReceiptFailure>],
-    ) {
-        self.add(state, name, Among::Delivered, receipts.iter().flatten().map(|receipt| receipt.sequence));
-    }
-
-    fn add_call(&mut self, state: &State, call: &Call) {
-        match call {
-            Call::Request(_, request) => self.add_request(state, request),
-            Call::Publish(call) => {
-                for (queue, receipts) in &call.acks {
-                    self.add_receipts(state, queue, receipts);
-                }
-            }
-            Call::Schedule(_) => {}
-        }
-    }
-
-    fn add_request(&mut self, state: &State, request: &Request) {
-        let among = Among::All;
-        match request {
-            Request::Conditional(_, request) => self.add_request(state, request),
-            Request::Settle { queue, receipts, .. } | Request::Leave { queue, receipts, .. } => {
-                self.add_receipts(state, queue, receipts);
-            }
-            Request::Heartbeat { queue, heartbeat, .. } => {
-                for (_, receipts) in &heartbeat.settlements {
-                    self.add_receipts(state, queue, receipts);
-                }
-            }
-            Request::Subscribe { queue, options, .. } => self.add_receipts(state, queue, &options.receipts),
-            Request::MoveMessages { queue, messages, .. } => {
-                self.add(state, queue, among, messages.iter().map(|moved| moved.message.sequence));
-            }
-            Request::DeleteMessages { queue, messages, .. } => {
-                self.add(state, queue, among, messages.iter().map(|selected| selected.sequence));
-            }
-            Request::PromoteMessages { queue, sequences, .. } => {
-                self.add(state, queue, among, sequences.iter().copied());
-            }
-            Request::Explain { queue, message, .. } => {
-                let example = || example_of(state.engine().queue_by_name(queue)?);
-                self.add(
-                    state,
-                    queue,
-                    among,
-                    message.map(|target| target.sequence).or_else(example).into_iter(),
-                );
-            }
-            _ => {}
-        }
-    }
-
-    fn len(&self) -> usize {
-        self.0.values().map(|named| named.sequences.len()).sum()
-    }
-
-    /// A fetch for each queue in which a named message may be paged.
-    fn fetches<'a>(&'a self, state: &'a State) -> impl Iterator<Item = Fetch> {
-        self.0.iter().filter_map(|(&id, Named { sequences, among })| {
-            let selection = Selection::if_paged(state.store(), state.engine().queue(id)?, sequences, *among)?;
-            Some(Fetch::new(id, selection))
-        })
-    }
-}
-
 /// Calls that are prepared together.
 struct Round {
     calls: VecDeque<Call>,
@@ -237,7 +133,7 @@ struct Round {
     /// A read of the index.
     id_read: Option<Pending<ReadIds>>,
     /// The messages that are resident once `fetches` are done.
-    pinned: BTreeMap<QueueId, BTreeSet<(Sequence, Among)>>,
+    pinned: Pinned,
     /// The last one is in progress.
     fetches: Vec<Fetch>,
     expiry: HolderExpiry,
@@ -259,7 +155,7 @@ impl Round {
             calls,
             lookups,
             id_read: None,
-            pinned: BTreeMap::new(),
+            pinned: Pinned::new(),
             fetches: Vec::new(),
             expiry: HolderExpiry::default(),
         };
@@ -273,11 +169,7 @@ impl Round {
             let queries = Vec::from_iter(needs.cold_ids);
             self.id_read = Some(batch.read(move |reader| reader.find_ids(queries)));
         }
-        for (&queue, Named { sequences, among }) in &mut needs.names.0 {
-            let pinned = self.pinned.entry(queue).or_default();
-            sequences.retain(|&sequence| pinned.insert((sequence, *among)));
-            pins.pin(queue, sequences);
-        }
+        needs.names.pin_new(&mut self.pinned, pins);
         self.fetches.extend(needs.names.fetches(state));
     }
 
