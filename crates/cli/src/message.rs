@@ -4,15 +4,16 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
-use bbq_client::proto;
+use bbq_client::Client;
+use bbq_client::proto::{self, BlockedReason, JobState};
 use clap::{Args, Subcommand};
 
-use crate::argument::{attribute, check_one_value_per_key, integer};
+use crate::argument::{attribute, check_one_value_per_key, parse_integer};
 use crate::connection::with_client;
 use crate::deletion::Consent;
 use crate::failures::warn_of_hidden_dead_letters;
 use crate::global_args::GlobalArgs;
-use crate::job::JobCommand;
+use crate::job::{JobCommand, state_text};
 use crate::numbers::{self, check_unambiguous};
 use crate::output::{Output, escape, escape_lines, print_stderr};
 use crate::record::{count_with_noun, json_object};
@@ -24,8 +25,11 @@ pub struct Explain {
     #[arg(required_unless_present = "topic", conflicts_with_all = ["topic", "routing_key", "attributes"])]
     queue: Option<String>,
     /// The message's sequence number [default: the whole queue]
-    #[arg(value_parser = integer::<u64>(1..=u64::MAX))]
+    #[arg(value_parser = sequence)]
     message: Option<u64>,
+    /// The id that the message was published with, in place of its sequence number
+    #[arg(long, conflicts_with_all = ["message", "topic"])]
+    id: Option<String>,
     /// Explain where this topic would route a message; nothing is published
     #[arg(long)]
     topic: Option<String>,
@@ -78,7 +82,10 @@ impl Explain {
                 }
                 None => {
                     let queue = self.queue.as_deref().unwrap_or_default();
-                    client.explain_delivery(queue, self.message.unwrap_or_default()).await?
+                    match &self.id {
+                        Some(id) => explain_job(&client, queue, id).await?,
+                        None => client.explain_delivery(queue, self.message.unwrap_or_default()).await?,
+                    }
                 }
             };
             let blocked_reason =
@@ -97,6 +104,27 @@ impl Explain {
         })
         .await
     }
+}
+
+fn sequence(text: &str) -> Result<u64, String> {
+    parse_integer(text, &(1..=u64::MAX)).map_err(|problem| format!("{problem}, or pass a job's id with --id"))
+}
+
+/// Explains the newest message with `id`. If the message has left the queue, only its outcome tells how.
+async fn explain_job(client: &Client, queue: &str, id: &str) -> Result<proto::ExplainDeliveryResponse> {
+    let status = client.get_message(queue, id).await?;
+    let mut response = client.explain_delivery(queue, status.sequence).await?;
+    if response.blocked_reason() != BlockedReason::Gone || !status.is_finished() {
+        return Ok(response);
+    }
+    response.explanation = format!("The job has finished, and its state is {}.", state_text(&status));
+    response.advice.clear();
+    if status.state() == JobState::Dead {
+        let error = status.last_error.lines().next().unwrap_or_default();
+        response.explanation = format!("{} The last error was {error:?}.", response.explanation);
+        response.advice = format!("`bbq redrive {queue}` with the same --id retries the job.");
+    }
+    Ok(response)
 }
 
 impl MessageCommand {

@@ -265,3 +265,28 @@ async fn failures_warns_of_dead_letters_that_the_token_may_not_see() {
     let stderr = Cli::new(&["failures", "q"]).profile(&profile).run().await.stderr;
     assert!(stderr.contains("don't cover theirs"), "{stderr}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_is_explained_by_its_id_in_every_state() {
+    let server = Server::start().await;
+    run(&server, "queue create q").await.ok();
+    run(&server, "publish q first --id 2").await.ok();
+    run(&server, "publish q second --id 1 --delay 1h").await.ok();
+    assert_eq!(json(&server, "explain q --id 1").await["blocked_reason"], "scheduled");
+    assert_eq!(json(&server, "explain q --id 2").await["blocked_reason"], "no_consumer");
+
+    fail(&server, "no such mailbox\n  at send", &["--dead-letter"]).await;
+    let has_moved = async || run(&server, "peek q.dead").await.stdout.contains("first").then_some(());
+    eventually("the dead letter", has_moved).await;
+    let dead = run(&server, "explain q --id 2").await.ok();
+    assert!(dead.contains("its state is dead. The last error was \"no such mailbox\"."), "{dead}");
+    assert!(dead.contains("`bbq redrive q`"), "{dead}");
+
+    run(&server, "message cancel q 1").await.ok();
+    assert_eq!(
+        run(&server, "explain q --id 1").await.ok(),
+        "The job has finished, and its state is cancelled.\n"
+    );
+    assert!(run(&server, "explain q mail-17").await.stderr.contains("pass a job's id with --id"));
+    assert!(run(&server, "explain q --id mail-17").await.error_line().contains("mail-17"));
+}
