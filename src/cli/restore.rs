@@ -175,10 +175,13 @@ impl Restore {
             ));
         }
         let path = files::shell_quote(&data_dir);
-        let text = format!(
-            "{path} holds the state at entry {}; `bbq serve --data-dir {path}` serves it",
-            restored.applied.index
-        );
+        // A start without the cluster's settings would generate a CA, and the cluster would keep that one.
+        let next_step = if is_from_cluster {
+            "start all nodes with their usual settings and `--set cluster.bootstrap=true`".to_owned()
+        } else {
+            format!("`bbq serve --data-dir {path}` serves it")
+        };
+        let text = format!("{path} holds the state at entry {}; {next_step}", restored.applied.index);
         let mut json = backup_json(&file, restored);
         json["data_dir"] = data_dir.display().to_string().into();
         if !changes.is_empty() {

@@ -192,33 +192,34 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
 
 /// Says why no member has admitted a server that lists `peers`, and what to do.
 fn describe_refusals(replies: &[Surveyed], peers: &[String]) -> String {
-    let mut problems = Vec::new();
-    for (member, reply) in replies {
-        match reply {
-            Ok(PeerReply { leader: Some(leader), .. }) if !peers.contains(leader) => {
-                return format!(
-                    "only the leader, {leader}, can admit this node, and it is not in this node's \
-                     cluster.peers. Add it there and restart this node, or run `bbq cluster transfer-leader` \
-                     with the id of a listed node"
-                );
-            }
-            // The member is a follower, is unreachable, or has refused.
-            Ok(PeerReply { problem, .. }) | Err(problem) => problems.push(format!("{member}: {problem}")),
-        }
+    let mut leaders = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.leader.as_ref());
+    if let Some(leader) = leaders.find(|leader| !peers.contains(leader)) {
+        return format!(
+            "only the leader, {leader}, can admit this node, and it is not in this node's cluster.peers. Add it \
+             there and restart this node, or run `bbq cluster transfer-leader` with the id of a listed node"
+        );
     }
     let answering = replies.iter().filter(|(_, reply)| reply.is_ok()).count();
     if answering * 2 > peers.len() {
         return format!(
             "a majority of the cluster answers, but has not admitted this node yet ({})",
-            problems.join("; ")
+            list_problems(replies)
         );
     }
     format!(
         "a majority of the cluster must admit this node ({}). If that is lost for good, run \
          `bbq cluster force-new` on a survivor or, if the cluster has never served, empty the data \
          directories of all nodes",
-        problems.join("; ")
+        list_problems(replies)
     )
+}
+
+/// The answer of each member, which is a follower, is unreachable, or has refused.
+fn list_problems(replies: &[Surveyed]) -> String {
+    let describe = |(member, reply): &Surveyed| match reply {
+        Ok(PeerReply { problem, .. }) | Err(problem) => format!("{member}: {problem}"),
+    };
+    replies.iter().map(describe).collect::<Vec<_>>().join("; ")
 }
 
 /// A server that is not a member yet.
@@ -263,7 +264,14 @@ impl Candidate {
                                 return Ok(Decision::Admitted { cluster: *cluster, members: list.clone() });
                             }
                         }
-                        describe_refusals(&replies, &self.settings.peers)
+                        // This server has not asked the member whose address it has, so a majority may only seem lost.
+                        match self.is_at_own_address(&dialer).await {
+                            Ok(false) => wrong_address(&format!(
+                                "another server answers there ({})",
+                                list_problems(&replies)
+                            )),
+                            Ok(true) | Err(_) => describe_refusals(&replies, &self.settings.peers),
+                        }
                     }
                 };
             if Instant::now() >= log_at {

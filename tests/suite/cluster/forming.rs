@@ -299,6 +299,19 @@ async fn a_server_that_waits_with_the_address_of_another_names_its_advertise() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_replacement_with_the_address_of_a_survivor_is_not_told_that_the_majority_is_lost() {
+    let plan = Plan::new();
+    let mut nodes = plan.launch_all();
+    plan.until_formed(3).await;
+    empty(&mut nodes[2]).await;
+    let survivor = plan.addresses[0].to_string();
+    let replacement = plan.peer(2).advertise(&survivor).launch();
+    let advice = format!("advertises {survivor}, but another server answers there");
+    let log = replacement.process.stderr.contains(&advice).await;
+    assert!(!log.contains("force-new"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_running_server_with_the_secret_admits_two_peers_and_none_with_a_wrong_secret() {
     let plan = Plan::new();
     plan.standalone(0).start().await.stop().await;
