@@ -16,7 +16,6 @@ nav:
       - Security policy: SECURITY.md
   - Tutorial: docs/tutorial.md
   - Guides:
-      - docs/guides/README.md
       - docs/guides/tasks.md
       - docs/guides/*.md
   - Clients:

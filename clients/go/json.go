@@ -1,6 +1,6 @@
 package bbq
 
-// JSON for bodies, arguments, results and progress; see docs/reference/values.md.
+// JSON for bodies, arguments, results and progress; see "Values" in docs/reference/tasks.md.
 //
 // Invariant: it is the JSON of encoding/json, except where that would change a value silently.
 

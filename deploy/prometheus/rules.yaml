@@ -337,7 +337,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The cluster has lost confirmed messages, and {{ $labels.instance }} has kept them."
-          description: "They are in a directory `lost-*` in its data directory. docs/operations/cluster.md says how to get them out. Delete that directory afterwards."
+          description: "They are in a directory `lost-*` in its data directory. docs/operations/recovery.md says how to get them out. Delete that directory afterwards."
 
       - alert: BbqNodeOldCopy
         expr: increase(bbq_cluster_old_copies_total[1h]) > 0

@@ -12,7 +12,7 @@ use crate::docgen::{check_or_update, root, server_files};
 
 const BEGIN: &str = "<!-- settings:begin -->\n";
 const TUNING: &str = "\n## Tuning\n\nThe defaults suit almost every server. Until 1.0, these settings \
-                      [may change in a minor release](compatibility.md#unstable-parts).\n\n";
+                      [may change in a minor release](../operations/upgrading.md#unstable-parts).\n\n";
 const TUNING_SECTIONS: [&str; 3] = ["store.", "quic.", "http2."];
 /// Settings that only BBQ's own tests use.
 const HIDDEN: [&str; 1] = ["broker.state_hashes"];

@@ -130,13 +130,18 @@ pub struct Tls {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
     /// A PEM file with the CAs for client certificates. If unset, the server does not request a client certificate.
+    /// Each CA may sign any name. A certificate with two SPIFFE IDs is refused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
     /// A PEM file with the certificate revocation lists of every CA in `client_ca`, and of their intermediate CAs. If
-    /// it is set, a certificate that no list covers is refused.
+    /// it is set, a certificate that no list covers is refused. A list belongs to the key that signed it, so a renewed
+    /// CA needs a new list. If a certificate and a list both name a distribution point, the two must agree. The newest
+    /// list applies, even if outdated. Delta lists, indirect lists and lists for only some reasons are refused. If a
+    /// reload fails, the previous lists stay in use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_crl: Option<PathBuf>,
-    /// Whether a client certificate is optional or required.
+    /// Whether a client certificate is optional or required. `required` also applies to the `bbq` command and to
+    /// browsers. Listeners without TLS still accept tokens.
     pub client_auth: ClientAuth,
     /// Host names and IP addresses to include in the generated certificate, besides the local names. The web and
     /// operations listeners accept these names as `Host`.
@@ -150,15 +155,16 @@ pub struct AuthSettings {
     /// The maximum lifetime of a new token with a secret, in milliseconds. Default: 0, which means no limit.
     pub token_ttl_max_ms: u64,
     /// A file with the secret of the first admin token, which a new server or cluster uses instead of generating a
-    /// secret: `bbq_`, 12 hexadecimal digits, `_` and 43 random characters.
+    /// secret: `bbq_`, 12 hexadecimal digits, `_` and 43 random characters. A restored server ignores the file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub admin_token_file: Option<PathBuf>,
     /// A file like `admin_token_file`, for a first token named `app`, which has `manage` on every queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app_token_file: Option<PathBuf>,
-    /// Proxies whose `x-forwarded-client-cert` is trusted. Each proxy can impersonate any certificate identity. A
-    /// name from the proxy's certificate applies to `listen`. An IP address, a network or `unix` applies only to
-    /// `plaintext.listen`. Add `+append` to the entry of a proxy that appends to the header.
+    /// Proxies whose `x-forwarded-client-cert` is trusted. Each proxy can impersonate any certificate identity. A name
+    /// from the proxy's certificate applies to `listen`. An IP address, a network or `unix` applies only to
+    /// `plaintext.listen`. Add `+append` to the entry of a proxy that appends to the header. Without `+append`, a
+    /// header with two elements is refused.
     pub proxies: Vec<Proxy>,
 }
 
@@ -166,9 +172,12 @@ pub struct AuthSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Quotas {
-    /// Limits on `queues`, `messages` and `bytes`, by namespace: the part of a queue name before `/`.
+    /// Limits on `queues`, `messages` and `bytes`, by namespace: the part of a queue name before `/`. Dead letters may
+    /// take a namespace to twice its `bytes`, and then wait in their queue. If a changed file is invalid, the previous
+    /// quotas stay in use.
     pub namespaces: NamespaceQuotas,
-    /// Limits on open `calls` and `streams`, by token name.
+    /// Limits on open `calls` and `streams`, by token name. Acks, nacks and extensions are counted apart from other
+    /// calls.
     pub tokens: TokenQuotas,
     /// The budget for the outcomes and results of all jobs, beyond which the oldest outcomes are evicted: at least 1
     /// MiB. The leader's value is stored and replicated. 0 keeps the stored budget, which is at first a tenth of the

@@ -14,7 +14,7 @@ const HEADER: &str = "\
 <!-- Generated from crates/api/src/metric_specs.rs. Do not edit. -->
 
 The server exports these Prometheus metrics at `/metrics` on `operations_listen`. Many appear only after their
-first event. [Operations](../operations/running.md) covers scraping, alerts and the dashboard.
+first event. [Monitoring](../operations/monitoring.md) covers scraping, alerts and the dashboard.
 ";
 /// String literals that look like metric names: the prefix of tokens, a C library, a JWT claim, and log targets.
 const NOT_METRICS: [&str; 6] = ["bbq_", "bbq_fsync", "bbq_grants", "bbq_auth", "bbq_transport", "bbq_web"];

@@ -1,4 +1,5 @@
-// Takes the screenshots of docs/operations/web.md: `BBQ_PICTURES=$PWD/docs/images make test-interop ONLY=browser::`.
+// Takes the screenshots of the README and of docs/operations/monitoring.md:
+// `BBQ_PICTURES=$PWD/docs/images make test-interop ONLY=browser::`.
 
 import { join } from "node:path";
 import { browser as executablePath, chromium } from "./packages.js";
@@ -12,30 +13,10 @@ import {
   loginFragment,
   publish,
   receive,
-  reportProgress,
   subscribe,
-  succeed,
 } from "./server.js";
 
 const directory = process.argv[2];
-
-async function fillJobs() {
-  const queue = "exports";
-  const job = (id) => ({ body: "{}", id });
-  await createQueue(queue, { leaseDuration: "3600s" });
-  for (const id of ["export-1038", "export-1039"]) {
-    await publish(queue, job(id));
-    const [{ receipt }] = await receive(queue);
-    await succeed(queue, receipt, JSON.stringify({ file: `${id}.csv` }));
-  }
-  await fail(queue, "PermissionError: the account is closed", [job("export-1040")], DEAD_LETTER);
-  await publish(queue, job("export-1041"));
-  await call("QueueService/CancelMessage", { queue, id: "export-1041" });
-  const reset = "ConnectionError: connection reset by peer\n    at query (orders.js:52)";
-  await fail(queue, reset, [job("export-1042")], { delay: "0s" });
-  const [{ receipt }] = await receive(queue);
-  await reportProgress(queue, receipt, "4,200 of 9,000 rows");
-}
 
 async function fill() {
   for (const name of ["invoices", "reports", "shop/orders"]) await createQueue(name);
@@ -93,7 +74,6 @@ function history() {
 }
 
 await fill();
-await fillJobs();
 const workers = await Promise.all([
   subscribe("thumbnails", "resizer-1", 3),
   subscribe("thumbnails", "resizer-2", 3),
@@ -123,29 +103,13 @@ for (const colorScheme of ["light", "dark"]) {
   await take("queues");
   clearInterval(publishing);
   clearInterval(consuming);
-  await page.goto(`${address}/#/queues/mails-failed`);
-  await page.getByRole("button", { name: "2", exact: true }).click();
-  await page.setViewportSize({ width: 1080, height: 820 });
-  await page.getByText("Dead-lettered in").waitFor();
-  await take("message");
-  await page.goto(`${address}/#/queues/mails/failures`);
-  await page.getByRole("button", { name: "TimeoutError" }).click();
-  await page.getByText("smtp.js:88").waitFor();
-  await page.setViewportSize({ width: 1080, height: 910 });
-  await take("failures");
-  await page.setViewportSize({ width: 360, height: 720 });
-  await take("phone");
-  for (const [name, path, text, height] of [
-    ["jobs", "queues/exports/jobs", "export-1038", 620],
-    ["job", "queues/exports/jobs/export-1042", "4,200", 420],
-    ["all-failures", "failures", "TimeoutError", 280],
-    ["workers", "workers", "reporter-1", 380],
-    ["schedules", "schedules", "weekly-report", 280],
-  ]) {
-    await page.setViewportSize({ width: 1080, height });
-    await page.goto(`${address}/#/${path}`);
-    await page.getByText(text).waitFor();
-    await take(name);
+  // The README has no dark picture.
+  if (colorScheme === "light") {
+    await page.goto(`${address}/#/queues/mails/failures`);
+    await page.getByRole("button", { name: "TimeoutError" }).click();
+    await page.getByText("smtp.js:88").waitFor();
+    await page.setViewportSize({ width: 1080, height: 910 });
+    await take("failures");
   }
   await page.close();
 }

@@ -90,7 +90,7 @@ def test_explain_says_why_a_job_is_stuck(shell):
     shell.serve()
     assert shell.run(ask_queue) == queue_answer
     # On a busy machine, the default backoff could end before `explain` runs.
-    shell.run("bbq queue update mails --retry-initial 20s")
+    shell.run("bbq queue update exports --retry-initial 20s")
     assert without_numbers(shell.run(ask_job)) == without_numbers(job_answer)
 
 
@@ -120,7 +120,7 @@ def test_three_nodes_start_on_one_machine_in_an_empty_directory(shell):
 
 def test_a_cluster_forms_from_its_files_and_returns_from_a_backup_with_the_same_ca(shell, machines):
     back_up, restore, serve, check = section("backup", "Back up and restore a cluster")
-    shell.run(back_up)
+    shell.run(machines.localize(back_up))
     for number in (1, 2, 3):
         machines.stop(number)
         machines.shells[number].run("rm -r bbq-data")

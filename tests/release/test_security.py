@@ -68,10 +68,10 @@ def test_an_applications_token_works_only_for_its_queue_and_until_it_is_revoked(
     shell.serve()
     shell.run(create)
     # The application has neither the data directory nor the admin's profile.
-    shell.run("mkdir application; mv ca.pem mailer.token application")
+    shell.run("mkdir application; mv ca.pem billing.token application")
     application = "cd application; exec 2>&1\n" + use.replace("localhost:6789", shell.address)
     assert shell.attempt(application).stdout == printed
-    [token] = (token for token in shell.json("bbq token list") if token["name"] == "mailer")
+    [token] = (token for token in shell.json("bbq token list") if token["name"] == "billing")
     shell.run(re.sub("[0-9a-f]{12}", token["id"], revoke))
     assert shell.attempt(application).stdout == refusal
 

@@ -1,4 +1,4 @@
-//! Reads JSON's numbers without changing them; see "Numbers" in docs/reference/values.md.
+//! Reads JSON's numbers without changing them; see "Numbers" in docs/reference/tasks.md.
 //!
 //! `serde_json` rounds a number to fit a float, and does not show its text to a visitor. So [`Exact`] wraps the
 //! deserializer, and looks each float up among those that the text would be rounded to.

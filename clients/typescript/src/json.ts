@@ -1,4 +1,4 @@
-// JSON and text: a value to a message, and a body back to a value; see docs/reference/values.md.
+// JSON and text: a value to a message, and a body back to a value; see "Values" in docs/reference/tasks.md.
 //
 // Invariants:
 // - A value that JSON would silently change, such as NaN or a Map, is never published.

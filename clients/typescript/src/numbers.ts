@@ -1,4 +1,4 @@
-// JSON's numbers, read and written without changing them; see "Numbers" in docs/reference/values.md.
+// JSON's numbers, read and written without changing them; see "Numbers" in docs/reference/tasks.md.
 //
 // Invariant: reading what was written for a `number` gives the same `number`.
 

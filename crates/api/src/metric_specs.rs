@@ -193,7 +193,7 @@ sections! {
     }
 
     "Memory",
-    "[Memory](../operations/memory.md) explains the budget and its shares." {
+    "[Memory](../operations/configuration.md#memory) explains the budget and its shares." {
         Gauge bbq_memory_budget_bytes() "Memory that the server may use, in bytes.";
         Gauge bbq_memory_used_bytes() "Resident heap and stacks, in bytes; 0 without `/proc`.";
         Gauge bbq_memory_low() "1 while publishes are refused for lack of memory.";
@@ -205,7 +205,7 @@ sections! {
     }
 
     "Storage",
-    "[Operations](../operations/running.md) says what to do about a full or damaged disk." {
+    "[Recovery](../operations/recovery.md) says what to do about a full or damaged disk." {
         Gauge bbq_disk_free_bytes() "Free space for the data directory, in bytes.";
         Gauge bbq_disk_stalled() "1 while a disk write has made no progress for seconds.";
         Gauge bbq_publishes_refused()

@@ -75,8 +75,9 @@ pub struct BrokerSettings {
     #[serde(skip)]
     pub concurrent_peeks: u64,
     /// How long a consumer, with or without a session, keeps its leases after the server has ended the stream, in
-    /// milliseconds; 0 requeues the messages immediately. A larger value lets longer jobs of plain streams outlast a
-    /// restart, and delays the messages of a worker that has died meanwhile. Default: 15,000.
+    /// milliseconds; 0 requeues the messages immediately. A larger value lets longer jobs without a session outlast a
+    /// restart, and delays the messages of a worker that has died meanwhile. This time is the lease carry-over. Default:
+    /// 15,000.
     pub session_grace_ms: u64,
     /// How long a session keeps its leases after the stream was cancelled or the connection closed, in milliseconds.
     /// After this time, the consumer is taken to have crashed. A larger value tolerates slower reconnects, but delays

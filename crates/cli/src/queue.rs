@@ -89,7 +89,8 @@ pub enum QueueCommand {
     /// Change the given settings and labels of a queue
     ///
     /// A change that deletes asks first on a terminal, and needs --yes elsewhere: a shorter --time-to-live or
-    /// --outcome-retention, --discard-dead-letters, or drop-oldest with a limit below what the queue holds.
+    /// --outcome-retention, --discard-dead-letters, turning --dead-letter-expired off, or drop-oldest with a limit below
+    /// what the queue holds.
     Update(UpdateQueueArgs),
     /// Stop delivery of the whole queue, or of one kind or fairness key; the queue still accepts messages
     Pause {

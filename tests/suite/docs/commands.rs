@@ -5,14 +5,16 @@ use bbq_harness::pages::{DocShell, block, blocks, marked_blocks, page};
 use bbq_harness::ports::non_ephemeral_address;
 
 /// Pages whose commands need only a server and run from top to bottom.
-const PAGES: [&str; 8] = [
-    "guides/shell",
+const PAGES: [&str; 10] = [
+    "guides/connecting",
+    "guides/other-languages",
     "reference/queues",
     "reference/flow-control",
     "reference/schedules",
     "reference/jobs",
     "reference/performance",
-    "operations/running",
+    "operations/configuration",
+    "operations/monitoring",
     "operations/security",
 ];
 

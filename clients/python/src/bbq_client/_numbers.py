@@ -1,4 +1,4 @@
-"""Reads JSON's numbers without changing them; see "Numbers" in docs/reference/values.md."""
+"""Reads JSON's numbers without changing them; see "Numbers" in docs/reference/tasks.md."""
 
 import math
 import sys

@@ -1,5 +1,5 @@
-//! The Rust examples of docs/guides/testing.md, without `#[tokio::test]`. The scenario `testing` compares and
-//! runs them.
+//! The tests of examples/guides/testing/ship.rs, without `#[tokio::test]`. The scenario `testing` compares
+//! and runs them.
 
 use bbq_client::testing::{Outcome, TestDelivery, TestServer};
 use bbq_client::{Delivery, HandlerError, Message};

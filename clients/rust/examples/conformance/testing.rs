@@ -20,14 +20,12 @@ pub async fn testing(context: &Context) -> Outcome {
 }
 
 fn the_page_shows_what_is_run() -> Outcome {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/testing.md"))?;
-    let blocks: Vec<_> =
-        page.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
-    expect_eq("the number of Rust blocks", blocks.len(), 2)?;
-    for block in blocks {
-        let is_run = include_str!("documented.rs").contains(&block.replace("#[tokio::test]\n", ""));
-        expect(is_run, "documented.rs lacks this block of docs/guides/testing.md", &block)?;
-    }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/guides/testing/ship.rs");
+    let example = std::fs::read_to_string(path)?;
+    let (_header, code) = example.split_once("\n\n").unwrap_or_default();
+    expect_eq("the number of tests", code.matches("#[tokio::test]\n").count(), 2)?;
+    let is_run = include_str!("documented.rs").contains(&code.replace("#[tokio::test]\n", ""));
+    expect(is_run, "documented.rs differs from examples/guides/testing/ship.rs", &code)?;
     Ok(())
 }
 

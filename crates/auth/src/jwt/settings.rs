@@ -15,7 +15,9 @@ pub struct JwtSettings {
     /// A value that `aud` must include. A JWT without `aud` needs a word in `grants_claim` that starts with this value and
     /// `/`. Required with `issuer`.
     pub audience: String,
-    /// The path or URL of the issuer's JWKS. Empty, the default, uses OpenID Connect discovery.
+    /// The path or URL of the issuer's JWKS. Empty, the default, uses OpenID Connect discovery. The server polls the
+    /// keys every 5 minutes, through `https_proxy` or `all_proxy`, except for the hosts in `no_proxy`. SOCKS is not
+    /// supported.
     pub keys: String,
     /// A PEM file with the CAs to trust for that URL. Default: the system's CAs.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -31,7 +33,8 @@ pub struct JwtSettings {
     /// The claim that lists the grants, or a JSON pointer such as `/a/b`. Default: `bbq_grants`. Unless the
     /// claim has `bbq` in its name, each grant needs the prefix `bbq:`.
     pub grants_claim: String,
-    /// The claim that names the caller, for limits, sessions and `bbq token create --for jwt:`. Default: `sub`.
+    /// The claim that names the caller, for limits, sessions and `bbq token create --for jwt:`. Default: `sub`. A JWT
+    /// with its own grants has the token name `jwt:NAME`.
     pub name_claim: String,
 }
 

@@ -3924,9 +3924,9 @@ type ScheduleSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in front gives
 	// the second. Aliases such as `@daily` work too. If both kinds of day are restricted, the day of week must start
-	// with `+`, and both must match. `@every 1h30m` is an interval of 1 s to 365 days, in the units `d`, `h`, `m` and
-	// `s`. The schedule then fires at the multiples of the interval since the Unix epoch, whatever the `time_zone`. At
-	// most 256 bytes. Required.
+	// with `+`, and both must match. `@every 1h30m` is an interval of 1 s to 365 days, in the units `w`, `d`, `h`, `m` and
+	// `s`, or in ISO 8601. The schedule then fires at the multiples of the interval since the Unix epoch, whatever the
+	// `time_zone`. At most 256 bytes. Required.
 	Cron string `protobuf:"bytes,1,opt,name=cron,proto3" json:"cron,omitempty"`
 	// An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field matches every hour, the schedule
 	// follows the clock through a change to or from summer time. Otherwise a time that the change skips fires at the
@@ -5023,15 +5023,17 @@ type CreateTokenRequest struct {
 	// The token's lifetime. Unset means the longest lifetime that `auth.token_ttl_max_ms` allows, which is unlimited by
 	// default.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,3,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
-	// If set, the token has no secret and applies to clients whose certificate has this SPIFFE ID or DNS name.
-	// `*` can replace the end of the ID's path, or the first label of the DNS name.
+	// If set, the token has no secret and applies to clients whose certificate has this SPIFFE ID or DNS name. `*` can
+	// replace the end of the ID's path, or the first label of the DNS name. The most specific pattern applies. A new
+	// token applies to new calls, and open streams keep their token.
 	CertificateName string `protobuf:"bytes,4,opt,name=certificate_name,json=certificateName,proto3" json:"certificate_name,omitempty"`
 	// If set, the token is an access key for the SQS endpoint. Cannot be combined with `certificate_name` or the
 	// ADMIN permission.
 	Sqs *SqsAccess `protobuf:"bytes,5,opt,name=sqs,proto3" json:"sqs,omitempty"`
 	// If set, the token has no secret, and applies to the JWTs of `jwt.issuer` that have this subject and no grants of
 	// their own. `*` can replace what follows a `:` or `/`. Cannot be combined with `certificate_name` or `sqs`. Needs
-	// cluster version 23.
+	// cluster version 23. The most specific pattern applies, and among equal patterns the newest. A stream ends when
+	// another token takes over its subject.
 	JwtSubject    string `protobuf:"bytes,6,opt,name=jwt_subject,json=jwtSubject,proto3" json:"jwt_subject,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -1910,9 +1910,9 @@ export type ScheduleSpec = Message<"bbq.v1.ScheduleSpec"> & {
   /**
    * Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in front gives
    * the second. Aliases such as `@daily` work too. If both kinds of day are restricted, the day of week must start
-   * with `+`, and both must match. `@every 1h30m` is an interval of 1 s to 365 days, in the units `d`, `h`, `m` and
-   * `s`. The schedule then fires at the multiples of the interval since the Unix epoch, whatever the `time_zone`. At
-   * most 256 bytes. Required.
+   * with `+`, and both must match. `@every 1h30m` is an interval of 1 s to 365 days, in the units `w`, `d`, `h`, `m` and
+   * `s`, or in ISO 8601. The schedule then fires at the multiples of the interval since the Unix epoch, whatever the
+   * `time_zone`. At most 256 bytes. Required.
    *
    * @generated from field: string cron = 1;
    */
@@ -2519,8 +2519,9 @@ export type CreateTokenRequest = Message<"bbq.v1.CreateTokenRequest"> & {
   timeToLive?: Duration | undefined;
 
   /**
-   * If set, the token has no secret and applies to clients whose certificate has this SPIFFE ID or DNS name.
-   * `*` can replace the end of the ID's path, or the first label of the DNS name.
+   * If set, the token has no secret and applies to clients whose certificate has this SPIFFE ID or DNS name. `*` can
+   * replace the end of the ID's path, or the first label of the DNS name. The most specific pattern applies. A new
+   * token applies to new calls, and open streams keep their token.
    *
    * @generated from field: string certificate_name = 4;
    */
@@ -2537,7 +2538,8 @@ export type CreateTokenRequest = Message<"bbq.v1.CreateTokenRequest"> & {
   /**
    * If set, the token has no secret, and applies to the JWTs of `jwt.issuer` that have this subject and no grants of
    * their own. `*` can replace what follows a `:` or `/`. Cannot be combined with `certificate_name` or `sqs`. Needs
-   * cluster version 23.
+   * cluster version 23. The most specific pattern applies, and among equal patterns the newest. A stream ends when
+   * another token takes over its subject.
    *
    * @generated from field: string jwt_subject = 6;
    */

@@ -9,7 +9,7 @@ import tools.jackson.core.exc.InputCoercionException;
 import tools.jackson.core.util.JsonParserDelegate;
 
 /**
- * A parser that never changes a number; see "Numbers" in docs/reference/values.md.
+ * A parser that never changes a number; see "Numbers" in docs/reference/tasks.md.
  *
  * <p>A declared type that cannot hold the number is an error. Without one, such a number is a
  * {@code BigDecimal}.

@@ -26,7 +26,7 @@ import tools.jackson.databind.type.LogicalType;
 
 /**
  * Encodes and decodes JSON bodies with Jackson, in the form that the clients of other languages
- * use; see docs/reference/values.md.
+ * use; see "Values" in docs/reference/tasks.md.
  */
 final class Json {
   private static final int DEPTH_MAX = 1000;

@@ -195,9 +195,9 @@ class EndingsTest {
   void theExamplesOfTheTestingGuideAreThoseThatTheRunnerExecutes() throws IOException {
     String executed =
         squeezed(Files.readString(Path.of("src/test/java/bbq/conformance/Guide.java")));
-    String guide = Files.readString(Path.of("../../docs/guides/testing.md"));
+    String guide = Files.readString(Path.of("../../examples/guides/testing/ShipTest.java"));
     List<String> blocks =
-        Pattern.compile("```java\n(.*?)```", Pattern.DOTALL)
+        Pattern.compile("@Test\n[^\n]*\n(.*?)\n  }\n", Pattern.DOTALL)
             .matcher(guide)
             .results()
             .map(block -> block.group(1))

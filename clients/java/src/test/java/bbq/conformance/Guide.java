@@ -12,8 +12,8 @@ import java.time.Duration;
 import java.util.function.Consumer;
 
 /**
- * The examples of docs/guides/testing.md. The scenario {@code testing} runs them, and a unit test
- * compares them.
+ * The tests of examples/guides/testing/ShipTest.java. The scenario {@code testing} runs them, and a
+ * unit test compares them.
  */
 final class Guide {
   private Guide() {}
