@@ -80,9 +80,9 @@ def test_the_commands_of_the_retry_guide_list_and_redrive_its_dead_letter(shell)
     shell.serve()
     (shell.directory / "program.py").write_text(program)
     shell.run("exec python program.py")
-    shell.until("bbq peek mails.dead", "mail-2")
+    shell.until("bbq peek reminders.dead", "mail-2")
 
     group_and_time = re.compile(r"^[0-9a-f]{16}|\S+Z\b", re.MULTILINE)
     assert group_and_time.sub("", shell.run(failures)) == group_and_time.sub("", failures_output)
     assert shell.run(redrive) == redrive_output
-    assert shell.run("bbq subscribe mails --count 1") == "nobody\n"
+    assert shell.run("bbq subscribe reminders --count 1") == "nobody\n"

@@ -28,16 +28,16 @@ func main() {
 	client := must(bbq.Connect(ctx))
 	defer client.Close()
 	backoff := bbq.RetryBackoff{Initial: time.Second, Multiplier: 2, Max: 10 * time.Minute}
-	if err := client.EnsureQueue(ctx, "mails", bbq.MaxAttempts(20), backoff); err != nil {
+	if err := client.EnsureQueue(ctx, "reminders", bbq.MaxAttempts(20), backoff); err != nil {
 		log.Fatal(err)
 	}
 	// In production, the worker is a process of its own that calls Work directly.
-	go client.Work(ctx, "mails", sendMail)
+	go client.Work(ctx, "reminders", sendMail)
 
 	for i, address := range []string{"ada@example.org", "nobody"} {
 		id := fmt.Sprintf("mail-%d", i+1)
-		must(client.Publish(ctx, "mails", bbq.Message{Body: []byte(address), ID: id}))
-		fmt.Println(id, must(client.WaitForMessage(ctx, "mails", id)).State)
+		must(client.Publish(ctx, "reminders", bbq.Message{Body: []byte(address), ID: id}))
+		fmt.Println(id, must(client.WaitForMessage(ctx, "reminders", id)).State)
 	}
 }
 

@@ -10,14 +10,14 @@ async function sendMail(job: Delivery) {
 
 const client = await Client.connect();
 const retryBackoff = { initialMs: 1_000, multiplier: 2, maxMs: 600_000 };
-await client.ensureQueue("mails", { maxAttempts: 20, retryBackoff });
+await client.ensureQueue("reminders", { maxAttempts: 20, retryBackoff });
 // In production, the worker is a process of its own that awaits client.work.
-const worker = client.work("mails", sendMail);
+const worker = client.work("reminders", sendMail);
 
 for (const [i, address] of ["ada@example.org", "nobody"].entries()) {
   const id = `mail-${i + 1}`;
-  await client.publish("mails", { body: address, id });
-  const status = await client.waitForMessage("mails", id);
+  await client.publish("reminders", { body: address, id });
+  const status = await client.waitForMessage("reminders", id);
   console.log(id, status.state);
 }
 await client.close();
