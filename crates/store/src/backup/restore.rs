@@ -9,7 +9,6 @@
 //! after the backup would be valid again. It marks the directory, so that the server does not mistake it for a
 //! new installation and import its first tokens again.
 
-use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -47,6 +46,9 @@ pub fn epochs_to_skip() -> u32 {
 
 /// The subdirectory in which a restore into an existing directory is built.
 const RESTORING: &str = ".restoring";
+
+/// In [`RESTORING`], a directory with an empty file for each name that the restore moves out.
+const MOVING: &str = "moving";
 
 /// The empty file that marks a data directory as made by a restore.
 const RESTORED: &str = "RESTORED";
@@ -246,10 +248,13 @@ fn move_contents(temporary: &Path, directory: &Path) -> Result<(), OpenError> {
         names.push(entry.context("list", temporary)?.file_name());
     }
     names.retain(|name| name != "LOCK");
-    // `remove_moved_contents` knows only the store's own names. The caller's files go as late as possible.
-    let is_own =
-        |name: &OsString| name == RESTORED || directory::STAGED_DIRECTORIES.iter().any(|own| name == own);
-    names.sort_by_key(|name| (name == "FORMAT", !is_own(name)));
+    names.sort_by_key(|name| (name == "FORMAT", name.clone()));
+    let moving = temporary.join(MOVING);
+    directory::create(&OsEnv, &moving)?;
+    for name in &names {
+        File::create(moving.join(name)).context("create a file in", &moving)?;
+    }
+    directory::sync(&OsEnv, &moving)?;
     for name in names {
         directory::rename(&OsEnv, directory, &temporary.join(&name), &directory.join(&name))?;
     }
@@ -258,16 +263,25 @@ fn move_contents(temporary: &Path, directory: &Path) -> Result<(), OpenError> {
 
 /// Undoes a `move_contents` that did not get as far as `FORMAT`.
 fn remove_moved_contents(directory: &Path) -> Result<(), OpenError> {
-    if !directory.join(RESTORING).join("FORMAT").exists() || directory.join("FORMAT").exists() {
+    let temporary = directory.join(RESTORING);
+    let moving = temporary.join(MOVING);
+    if !moving.is_dir() || !temporary.join("FORMAT").exists() || directory.join("FORMAT").exists() {
         return Ok(());
     }
-    if is_restored(directory)? {
-        let marker = directory.join(RESTORED);
-        fs::remove_file(&marker).context("remove", &marker)?;
+    for entry in fs::read_dir(&moving).context("list", &moving)? {
+        let name = entry.context("list", &moving)?.file_name();
+        let path = directory.join(&name);
+        // If the restore has not moved this name yet, the file in `directory` is somebody else's.
+        if temporary.join(&name).exists() {
+            continue;
+        }
+        if path.is_dir() {
+            fs::remove_dir_all(&path).context("remove", &path)?;
+        } else if path.exists() {
+            fs::remove_file(&path).context("remove", &path)?;
+        }
     }
-    let paths = directory::STAGED_DIRECTORIES.map(|name| directory.join(name));
-    let mut moved = paths.iter().filter(|path| path.is_dir());
-    moved.try_for_each(|path| fs::remove_dir_all(path).context("remove", path))
+    Ok(())
 }
 
 /// Builds a journal, state database and blob files in the staging directories under `root`, from a Raft snapshot

@@ -224,14 +224,36 @@ fn restore_fills_a_new_volume_even_after_an_interrupted_attempt() {
     let file = directory.path().join("backup");
     let volume = directory.path().join("volume");
     read(begin(&mut harness), &file, || {});
-    for name in ["lost+found", "journal", ".restoring/state"] {
+    for name in ["lost+found", "journal", ".restoring/state", ".restoring/moving"] {
         fs::create_dir_all(volume.join(name)).unwrap();
     }
-    fs::write(volume.join(".restoring/FORMAT"), "").unwrap();
+    for name in ["FORMAT", "moving/FORMAT", "moving/ca.key", "moving/journal", "moving/state"] {
+        fs::write(volume.join(".restoring").join(name), "").unwrap();
+    }
+    fs::write(volume.join("ca.key"), "").unwrap();
     assert!(crate::open(&volume, &options()).is_err(), "half a restore is not served");
     restore(&file, &volume, &options(), |_, _| {}).unwrap();
+    assert!(!volume.join("ca.key").exists());
     assert!(volume.join("lost+found").is_dir() && !volume.join(".restoring").exists());
     assert_eq!(crate::open(&volume, &options()).unwrap().snapshot.applied, harness.last);
+}
+
+#[test]
+fn a_restore_that_cannot_move_its_last_file_takes_back_only_its_own_files() {
+    let volume = tempfile::tempdir().unwrap();
+    let volume = volume.path();
+    let build = |temporary: &Path| {
+        for name in ["FORMAT", "ca.key", "old-ca.pem", "old-server.key", "taken"] {
+            fs::write(temporary.join(name), "").unwrap();
+        }
+        // A file cannot replace a directory.
+        fs::create_dir(volume.join("taken")).unwrap();
+        Ok::<_, RestoreError>(())
+    };
+    let error = crate::restore_by(build, &|_| Ok(()), Path::new("backup"), volume).unwrap_err();
+    assert!(error.to_string().contains("taken"), "{error}");
+    let left: Vec<_> = fs::read_dir(volume).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(left, ["taken"]);
 }
 
 /// Tests the fuzz target itself: with repaired checksums, a mutated file must reach recovery and the reader.
