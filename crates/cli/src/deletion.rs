@@ -112,7 +112,8 @@ pub(super) fn phrases(effects: &proto::SideEffects) -> Vec<String> {
     let excess = count_with_noun(excess_messages, "message");
     [
         if more_messages { Some(at_least(messages, "message")) } else { deletes(messages, "message") },
-        (excess_messages > 0).then(|| format!("lets publishes drop {excess} above the limit")),
+        (excess_messages > 0)
+            .then(|| format!("makes later publishes drop {excess}, oldest first, to meet the limit")),
         if more_outcomes { Some(at_least(outcomes, "outcome")) } else { deletes(outcomes, "outcome") },
     ]
     .into_iter()
