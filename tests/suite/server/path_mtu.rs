@@ -39,7 +39,10 @@ async fn packets_stay_large_on_loopback() {
     server.run(&["queue", "create", QUEUE]).await.ok();
     let relay = Relay::to(server.address).await;
     let client = connect(&server, &relay).await;
-    round_trip(&client, 200).await;
+    // One body at a time fits the relay's socket. An overflow drops only large packets, like a smaller MTU.
+    for _ in 0..50 {
+        round_trip(&client, 1).await;
+    }
     relay.take_largest();
     round_trip(&client, 1).await;
     let (up, down) = relay.take_largest();

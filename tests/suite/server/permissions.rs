@@ -7,6 +7,7 @@ use bbq_harness::pages::page;
 use bbq_harness::raw::{channel, endpoint_with};
 use bbq_harness::{Server, within};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http_body_util::{BodyExt as _, Full};
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor};
@@ -22,6 +23,10 @@ const GRANTS: [&str; 6] = ["manage:other", "publish:q", "consume:q", "read:q", "
 struct Principal(Channel, &'static str, String);
 
 impl Principal {
+    async fn assert_unauthenticated(&self, method: &MethodDescriptor) {
+        assert_eq!(self.try_call(method).await, Code::Unauthenticated, "{}", method.name());
+    }
+
     async fn try_call(&self, method: &MethodDescriptor) -> Code {
         let receipts = json!({ "queue": "q", "receipts": ["1.1.1.1"] });
         let mut fields = json!({
@@ -84,9 +89,10 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
             Principal(proxy.clone(), "x-forwarded-client-cert", format!("URI={id}")),
         ]
     };
-    let mut unknown_callers =
-        Vec::from(kinds("wrong", JwtIssuer::new("1").sign(&json!({})), "spiffe://a/unknown").await);
-    unknown_callers.push(Principal(plain.clone(), "x-nothing", String::new()));
+    let [secret, forged_jwt, certificate, forwarded] =
+        kinds("wrong", JwtIssuer::new("1").sign(&json!({})), "spiffe://a/unknown").await;
+    let unknown_callers =
+        [secret, certificate, forwarded, Principal(plain.clone(), "x-nothing", String::new())];
     let mut known = Vec::new();
     for grant in GRANTS {
         let id = format!("spiffe://a/{}", grant.replace(':', "/"));
@@ -97,9 +103,11 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
 
     let mut rows: Vec<(&str, Vec<String>)> = Vec::new();
     let descriptors = DescriptorPool::decode(bbq_api::proto::DESCRIPTORS).unwrap();
-    for method in descriptors.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
+    let methods: Vec<_> =
+        descriptors.services().flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
+    for method in &methods {
         for caller in &unknown_callers {
-            assert_eq!(caller.try_call(&method).await, Code::Unauthenticated, "{}", method.name());
+            caller.assert_unauthenticated(method).await;
         }
         if method.name() == "CreateSchedule" {
             server.run(&["queue", "create", "q"]).await.ok();
@@ -108,7 +116,7 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
         for kinds in &known {
             let mut permitted = Vec::new();
             for principal in kinds {
-                let code = principal.try_call(&method).await;
+                let code = principal.try_call(method).await;
                 assert_ne!(code, Code::Unauthenticated, "{}", method.name());
                 permitted.push(code != Code::PermissionDenied);
             }
@@ -135,6 +143,9 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
             None => rows.push((needs, vec![method.name().to_owned()])),
         }
     }
+    // All at once, because a forged JWT waits up to 3 s for the server to read the issuer's keys again.
+    join_all(methods.iter().map(|method| forged_jwt.assert_unauthenticated(method))).await;
+
     let table: Vec<_> =
         rows.iter().map(|(needs, calls)| format!("| {needs} | {} |", calls.join(", "))).collect();
     let page = page("docs/operations/security.md");
