@@ -77,6 +77,11 @@ SCENARIOS_BINARY := $(abspath $(TARGET)/debug/bbq-scenarios)
 # The selected packages decide the features of the dependencies. These are close to those of `cargo test`, so most of its build is reused.
 PACKAGES := --locked --workspace --exclude bbq-benches
 TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) cargo test
+# Each of these tests runs many servers and clients. Six at once starve each other past their deadlines.
+INTEROP := $(TEST) $(PACKAGES) --test interop -- --test-threads 4 --skip ::slow::
+# These run apart from the clients' scenarios, which have deadlines. Each Chromium has a session of its own, and Linux
+# gives every session an equal share of the CPU (sched_autogroup_enabled), so all other tests together would get a third.
+HEAVY_TESTS := browser:: tools:: oldest_dependencies generated_code
 # The long runs optimise the harness too, or it would take the CPU from the server. It does not link the server.
 # Selecting both packages lets them share their dependencies.
 OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-faults --package bbq-simulation
@@ -159,8 +164,11 @@ endif
 
 test-interop: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(ENVOY) ## The five clients, the web page and third-party tools; needs root, Go, Node.js, Python, Java and Maven
 	$(STEP) 'Debian packages' clients/examples/install
-	$(STEP) 'interop' $(TEST) $(PACKAGES) --test interop -- --skip ::slow:: $(ONLY)
-ifeq ($(ONLY),)
+ifneq ($(ONLY),)
+	$(STEP) 'interop' $(INTEROP) $(ONLY)
+else
+	$(STEP) 'web page, tools' $(INTEROP) $(HEAVY_TESTS)
+	$(STEP) 'clients' $(INTEROP) $(addprefix --skip ,$(HEAVY_TESTS))
 	$(STEP) 'SQS: boto3' env SQS_TESTS='test_messages test_fifo Encryption Signatures' SQS_REPEATED_TESTS=Batches \
 		tests/sqs/run $(DEBUG_BINARY) boto3
 	$(STEP) 'reference pages' tools/reference $(DEBUG_BINARY) $(BUF) --check
@@ -169,7 +177,6 @@ endif
 
 test-full: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(ENVOY) ## test-interop, `cargo test` without the simulation, and test-faults, at full size and with their slow tests; ONLY=clients:: for some
 	$(STEP) 'Debian packages' clients/examples/install
-	@# Each of these tests runs many servers and clients. Six at once starve each other past their deadlines.
 	$(STEP) 'interop' env BBQ_ACCEPTANCE=1 BBQ_CLIENTS=full BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) \
 		$(TEST) $(PACKAGES) --test interop -- --test-threads 2 --skip clients::network:: $(ONLY)
 	@# `make sim` runs the simulation at full size, optimised and with more seeds.
