@@ -6,7 +6,7 @@
 // - `method` is the call that makes the change, and `notice` the start of the report of a success.
 // - `observe(queue)` resolves to `once` after the action has run exactly once.
 
-import { button } from "./browser.js";
+import { button, viewOpened } from "./browser.js";
 import { DEAD_LETTER, bodies, call, createQueue, fail, publish } from "./server.js";
 
 const dialogOf = (page) => page.getByRole("dialog");
@@ -37,6 +37,8 @@ const ticked = (reach) => async (page, queue) => {
 const filtered = (reach) => async (page, queue) => {
   await page.getByRole("searchbox", { name: "Exact kind" }).fill("mail");
   await page.keyboard.press("Enter");
+  // Until the next render, the buttons are those of the previous filter.
+  await viewOpened(page);
   return reach(page, queue);
 };
 
