@@ -196,13 +196,11 @@ pub async fn failure_report(context: &Context) -> Outcome {
             expect(log.contains(&format!("panicked at {}", file!())), "the log has no location", &log)?;
             continue;
         }
-        let place = |part| failure.error.find(part).ok_or_else(|| format!("no {part} in {failure:?}"));
-        expect(place("look_up_price")? < place("fail_twice")?, "the innermost frame is not first", &failure)?;
-        expect(
-            place("endings.rs").is_ok() && place("bbq_client").or(place("src/handler.rs")).is_err(),
-            "wrong frames",
-            &failure,
-        )?;
+        // An optimised build inlines the handler's closure, whose frame then has a file but no name.
+        let frames: Vec<&str> = failure.error.lines().skip(1).collect();
+        let has_both = matches!(frames[..], [innermost, _, ..] if innermost.contains("look_up_price"));
+        expect(has_both, "the innermost frame is not first, or the handler's is missing", &failure)?;
+        expect(frames.iter().all(|frame| frame.contains("endings.rs")), "wrong frames", &failure)?;
         let entry =
             log.split("queue=").find(|entry| entry.contains(&format!("outcome=\"dead\" error={summary:?}")));
         expect(entry.is_some_and(|entry| entry.contains("look_up_price")), "the log has no stack", &log)?;
