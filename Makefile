@@ -81,7 +81,7 @@ TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) ca
 INTEROP := $(TEST) $(PACKAGES) --test interop -- --test-threads 4 --skip ::slow::
 # These run apart from the clients' scenarios, which have deadlines. Each Chromium has a session of its own, and Linux
 # gives every session an equal share of the CPU (sched_autogroup_enabled), so all other tests together would get a third.
-HEAVY_TESTS := browser:: tools:: oldest_dependencies generated_code
+HEAVY_TESTS := browser:: tools:: generated_code
 # The long runs optimise the harness too, or it would take the CPU from the server. It does not link the server.
 # Selecting both packages lets them share their dependencies.
 OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-faults --package bbq-simulation

@@ -147,15 +147,6 @@ async fn the_readme_examples_work() {
     }
 }
 
-/// Adds each client to a host project that already pins the oldest supported dependencies.
-#[tokio::test(flavor = "multi_thread")]
-async fn each_client_works_in_a_host_with_its_oldest_dependencies() {
-    for language in super::chosen() {
-        language.prepare().await;
-        run_hello(language, "oldest", &[]).await;
-    }
-}
-
 /// Like [`run_hello`], with a file that holds `example` as the last argument.
 async fn run_example(language: &Language, script: &str, args: &[&Path], example: &str) {
     let directory = tempfile::tempdir().unwrap();
@@ -200,19 +191,27 @@ async fn the_documented_workers_work() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_unit_tests_of_each_client_pass() {
-    for language in super::chosen() {
-        if !language.has_own_tests() {
-            continue;
-        }
+    let run_language = |language: &'static Language| async move {
         language.prepare().await;
         let args = scaled(vec![Path::new("--quick")], Vec::new());
         let (code, printed) = language.script("unit", &args, None, STEP_TIMEOUT).await;
         assert_eq!(code, Some(0), "{}: {printed}", language.name);
-    }
+    };
+    let languages = super::chosen().into_iter().filter(|language| language.has_own_tests());
+    stream::iter(languages).for_each_concurrent(CONCURRENT_LANGUAGES, run_language).await;
 }
 
 mod slow {
     use super::*;
+
+    /// Adds each client to a host project that already pins the oldest supported dependencies.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_client_works_in_a_host_with_its_oldest_dependencies() {
+        for language in crate::clients::chosen() {
+            language.prepare().await;
+            run_hello(language, "oldest", &[]).await;
+        }
+    }
 
     /// Installs each package into an empty project, as a user would.
     #[tokio::test(flavor = "multi_thread")]

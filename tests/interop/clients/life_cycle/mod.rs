@@ -33,7 +33,7 @@ use super::proxy::Kind;
 use super::{EXEC, Language, RUBY, words_of};
 
 /// How many scenarios run at the same time. They spend most of their time waiting.
-const CONCURRENCY: usize = 8;
+const CONCURRENCY: usize = 6;
 
 /// The proxy between a worker and its server, if there is one.
 type Route = Option<Kind>;
