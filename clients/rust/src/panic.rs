@@ -23,7 +23,7 @@ impl Panic {
 
 /// Runs the application's code, and catches its panic.
 ///
-/// A failure's report ends at this function's frame. Inlined, the frame could lose the name that the report looks for.
+/// A failure's report ends at this function's frame. Inlined and without debug information, the frame would vanish.
 #[inline(never)]
 pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, Panic> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|payload| Panic { message: message_of(payload) })

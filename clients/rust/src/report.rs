@@ -166,7 +166,7 @@ fn application_frames(backtrace: &str) -> Vec<String> {
         .into_iter()
         .skip_while(Frame::is_runtime)
         // Below this frame are only the worker and the executor.
-        .take_while(|frame| !frame.function.starts_with("bbq_client::panic::"))
+        .take_while(|frame| !frame.catches_panics())
         .filter(|frame| !frame.is_runtime())
         .map(|frame| frame.describe())
         .collect()
@@ -179,15 +179,24 @@ struct Frame<'a> {
 }
 
 impl Frame<'_> {
-    /// An inlined function may have no module path, so its file counts too.
+    /// In an optimised build a function may have no module path, so its file counts too.
     fn is_runtime(&self) -> bool {
         let function = self.function.trim_start_matches('<');
-        let is_ours = |place: &str| {
-            let ours = Path::new(file!()).parent().unwrap_or(Path::new(file!()));
-            std::path::absolute(place).is_ok_and(|place| place.parent().is_some_and(|it| it.ends_with(ours)))
-        };
         RUNTIME_FRAMES.iter().any(|prefix| function.starts_with(prefix))
-            || self.place.is_some_and(|place| place.starts_with("/rustc/") || is_ours(place))
+            || self.place.is_some_and(|place| place.starts_with("/rustc/"))
+            || self.client_file().is_some()
+    }
+
+    fn catches_panics(&self) -> bool {
+        self.function.starts_with("bbq_client::panic::")
+            || self.client_file().is_some_and(|file| file.starts_with("panic.rs:"))
+    }
+
+    /// `NAME:LINE:COLUMN`, if the frame's file is in the directory of this file.
+    fn client_file(&self) -> Option<&str> {
+        let place = Path::new(self.place?);
+        let is_ours = std::path::absolute(place).ok()?.parent()?.ends_with(Path::new(file!()).parent()?);
+        if is_ours { place.file_name()?.to_str() } else { None }
     }
 
     /// `FUNCTION (FILE:LINE:COLUMN)`, without closures and type arguments, which could fill the nack.
@@ -261,6 +270,21 @@ mod tests {
         assert_eq!(reason(Import("row 7".into(), cause())), "Import: row 7: invalid digit found in string");
         let long = reason(Import("ä".repeat(2000), cause()));
         assert!(long.len() < 1024 && long.ends_with("ä: invalid digit found in string"), "{long}");
+    }
+
+    #[test]
+    fn frames_without_module_paths_end_at_the_handler() {
+        let client = Path::new("/").join(file!()).with_file_name("panic.rs");
+        let backtrace = format!(
+            "   0: price
+             at /shop/src/panic.rs:7:5
+   1: catch<shop::Error>
+             at {}:28:5
+   2: block_on
+             at /crates/tokio/src/runtime.rs:363:18",
+            client.display()
+        );
+        assert_eq!(application_frames(&backtrace), ["price (/shop/src/panic.rs:7:5)"]);
     }
 
     #[test]
