@@ -217,7 +217,8 @@ test("editing a schedule keeps what somebody else has changed meanwhile", async 
     });
     assert.deepEqual(saved.message.attributes, { a: "2", b: "3", odd: " two\nlines" });
 
-    await page.getByRole("link", { name: "no overlap" }).last().waitFor();
+    const ownRow = page.getByRole("row").filter({ has: button(page, name) });
+    await ownRow.getByRole("link", { name: "no overlap" }).waitFor();
     await button(page, name).click();
     for (const text of ["sync", "new", "b=3"]) await dialogOf(page).getByText(text).waitFor();
   });

@@ -13,6 +13,8 @@ use crate::namespaces::Network;
 
 /// The timeout for installing Chromium, and for one run.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1500);
+/// A test waits for about half of its time, so fewer files at once would leave two cores idle.
+const CONCURRENT_FILES: usize = 3;
 
 #[tokio::test]
 async fn the_web_page_passes_its_tests_in_a_browser() {
@@ -25,17 +27,23 @@ async fn the_web_page_passes_its_tests_in_a_browser() {
 async fn run_all() {
     // The documentation's screenshots are taken instead of the tests; see `pictures.js`.
     if let Some(directory) = std::env::var_os("BBQ_PICTURES") {
-        return run(&[tests().join("pictures.js"), directory.into()]).await;
+        let pictures = run(&[tests().join("pictures.js"), directory.into()]).await;
+        return pictures.unwrap_or_else(|printed| panic!("{printed}"));
     }
     let is_test = |file: &PathBuf| file.to_string_lossy().ends_with(".test.js");
     let files = std::fs::read_dir(tests()).unwrap().map(|entry| entry.unwrap().path());
+    let mut files: Vec<_> = files.filter(is_test).collect();
+    // The files `actions-…` take longest, and so start first.
+    files.sort();
     // Each file gets its own server, or the queues of one would show in the lists and filters of another.
     let run_file = async |file| run(&["--test".into(), file]).await;
-    stream::iter(files.filter(is_test)).for_each_concurrent(2, run_file).await;
+    let outcomes = stream::iter(files).map(run_file).buffer_unordered(CONCURRENT_FILES);
+    let failures: Vec<_> = outcomes.filter_map(async |outcome| outcome.err()).collect().await;
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// Runs Node.js against an empty server with the web page enabled.
-async fn run(args: &[PathBuf]) {
+/// Runs Node.js against an empty server with the web page enabled. The error is the output, without the passed tests.
+async fn run(args: &[PathBuf]) -> Result<(), String> {
     let server = Server::start_with(&["--set", "web.listen=127.0.0.1:0"]).await;
     let banner = server.process.stdout.contains("web page at http://").await;
     let address = banner.split("web page at ").nth(1).and_then(|after| after.split_whitespace().next());
@@ -47,7 +55,10 @@ async fn run(args: &[PathBuf]) {
         .env("BBQ_PROFILE", server.profile_path())
         .env("BBQ_TOKEN", server.profile().token.unwrap());
     let output = output(&mut node).await;
-    assert!(output.status.success(), "{}", combined_output(&output));
+    if output.status.success() {
+        return Ok(());
+    }
+    Err(combined_output(&output).split_inclusive('\n').filter(|line| !line.starts_with('✔')).collect())
 }
 
 async fn install_browser() {
