@@ -49,6 +49,10 @@ export async function open(path, check, { as = token, at = address, colorScheme 
     if (!request.url().startsWith(`${at}/`)) problems.push(`a request to ${request.url()}`);
     if (isChange(request) && !request.headers()["bbq-attempt"]) problems.push(`unguarded: ${request.url()}`);
   });
+  const failedRequests = [];
+  page.on("requestfailed", (request) =>
+    failedRequests.push(`${request.url()}: ${request.failure().errorText}`),
+  );
   try {
     await page.goto(`${at}/${as ? await loginFragment(as) : ""}`);
     if (as) await page.getByRole("navigation", { name: "Main" }).waitFor();
@@ -59,7 +63,10 @@ export async function open(path, check, { as = token, at = address, colorScheme 
   } catch (error) {
     if (process.env.BBQ_BROWSER_SHOTS)
       await page.screenshot({ path: `${process.env.BBQ_BROWSER_SHOTS}/failed.png` });
-    throw error;
+    const shown = await page.evaluate(() => document.body.innerText.slice(0, 1000)).catch(String);
+    throw new Error([...problems, ...failedRequests, `The page shows: ${shown}`].join("\n"), {
+      cause: error,
+    });
   } finally {
     await page.close();
   }
