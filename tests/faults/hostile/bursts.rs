@@ -198,12 +198,16 @@ async fn calls_with_many_headers_stay_within_the_memory() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_whose_connection_is_replaced_after_a_burst_keeps_its_stream() {
+    const WORKERS: u32 = 10;
     let server = Setup::new().args(&["--set=memory=128MiB", "--set=drain_timeout_ms=1"]).start().await;
-    let (_, secret) = tenant(&server, "greedy").await;
+    let (mut first, secret) = tenant(&server, "greedy").await;
+    // Once this call returns, the server has counted its connection.
+    first.admin.get_queue(proto::GetQueueRequest { name: "greedy".into() }).await.unwrap();
     let connections = async || server.metric("bbq_connections_total{transport=\"h2\"}").await.unwrap();
+    let before = connections().await;
     let mut workers = Vec::new();
     // The bursts use up the token's share, so that some of their calls are refused.
-    for _ in 0..10 {
+    for _ in 0..WORKERS {
         let mut worker = Raw::with_token(&server, &secret).await;
         let request = proto::SubscribeRequest { queue: "greedy".into(), ..Default::default() };
         let stream = worker.queues.subscribe(request).await.unwrap().into_inner();
@@ -220,10 +224,12 @@ async fn a_worker_whose_connection_is_replaced_after_a_burst_keeps_its_stream() 
         drop(burst);
         workers.push((worker, stream));
     }
-    let before = connections().await;
+    // Which connections are replaced, and whether during their bursts or later, depends on the server's speed.
     eventually("a worker has reconnected", async || {
-        _ = workers[0].0.admin.get_queue(proto::GetQueueRequest { name: "greedy".into() }).await;
-        (connections().await > before).then_some(())
+        for (worker, _) in &mut workers {
+            _ = worker.admin.get_queue(proto::GetQueueRequest { name: "greedy".into() }).await;
+        }
+        (connections().await > before + f64::from(WORKERS)).then_some(())
     })
     .await;
     // The streams keep the share used up. Without a graceful GOAWAY, h2 would soon end this connection abruptly.
