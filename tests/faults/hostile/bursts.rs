@@ -221,10 +221,12 @@ async fn a_worker_whose_connection_is_replaced_after_a_burst_keeps_its_stream() 
         // This call follows the others, so they have all been open at once when it returns.
         let request = proto::GetQueueRequest { name: "greedy".into() };
         _ = within("a burst", worker.admin.clone().get_queue(request)).await;
+        // A call that is cancelled in its first second counts against a limit, and later bursts would be refused at once.
+        tokio::time::sleep(Duration::from_millis(1100)).await;
         drop(burst);
         workers.push((worker, stream));
     }
-    // Which connections are replaced, and whether during their bursts or later, depends on the server's speed.
+    // A connection may be replaced during its burst, or later.
     eventually("a worker has reconnected", async || {
         for (worker, _) in &mut workers {
             _ = worker.admin.get_queue(proto::GetQueueRequest { name: "greedy".into() }).await;
