@@ -43,9 +43,11 @@ impl Rig {
     async fn accept_clock_step(&self, queue: &QueueName) {
         self.depth(queue).await;
         tokio::time::pause();
-        tokio::time::advance(crate::clock::STEP_DELAY).await;
+        // The delay is in engine time, which runs up to 10 % slow while the clock slews.
+        tokio::time::advance(crate::clock::STEP_DELAY.mul_f64(1.2)).await;
         tokio::time::resume();
         self.depth(queue).await;
+        assert!(self.handle.clock().is_settled());
     }
 
     async fn create_for_an_hour(&self) -> QueueName {
