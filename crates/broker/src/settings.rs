@@ -4,6 +4,7 @@
 //! hold more than is still free, so a single caller can reach half of the limit.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bbq_raft::UpgradeSettings;
 use bbq_types::{MemoryBudget, NamespaceQuotas, Reloadable, cap};
@@ -74,6 +75,10 @@ pub struct BrokerSettings {
     /// loads up to a page. Default: 32.
     #[serde(skip)]
     pub concurrent_peeks: u64,
+    /// How long a checkpoint may run before it is considered hung. Large checkpoints take seconds, or minutes on a
+    /// contended disk. Tests that skip time beside a real disk raise it. Default: 10 minutes.
+    #[serde(skip)]
+    pub checkpoint_timeout: Duration,
     /// How long a consumer, with or without a session, keeps its leases after the server has ended the stream, in
     /// milliseconds; 0 requeues the messages immediately. A larger value lets longer jobs without a session outlast a
     /// restart, and delays the messages of a worker that has died meanwhile. This time is the lease carry-over. Default:
@@ -126,6 +131,7 @@ impl Default for BrokerSettings {
             page_out_messages_max: 2048,
             unsent_bytes_max: 1 << 30,
             concurrent_peeks: 32,
+            checkpoint_timeout: Duration::from_mins(10),
             session_grace_ms: 15_000,
             session_reconnect_ms: 3000,
             cancel_grace_ms: 30_000,

@@ -38,9 +38,6 @@ use crate::limits::FairSemaphore;
 #[cfg(test)]
 use crate::tests::stored_journals::record::note_entry;
 
-/// How long a checkpoint may run before it is considered hung. Large checkpoints take seconds, or minutes on
-/// a contended disk.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum time that one step spends taking requests from the inbox.
 const INBOX_TIME_MAX: Duration = Duration::from_millis(20);
 /// The duration of a step after which the task lets the transports catch up; see [`let_others_run`].
@@ -187,7 +184,8 @@ impl Broker {
     }
 
     fn is_checkpoint_hung(&self) -> bool {
-        self.replica().store.checkpoint_running_for().is_some_and(|running| running > CHECKPOINT_TIMEOUT)
+        let timeout = self.coordinator.state().settings().checkpoint_timeout;
+        self.replica().store.checkpoint_running_for().is_some_and(|running| running > timeout)
     }
 
     async fn serve(&mut self) -> Result<(), Stopped> {
@@ -311,8 +309,11 @@ impl Broker {
                 }
             }
             WakeReason::Checkpoint if self.is_checkpoint_hung() => {
-                let reason = "a checkpoint has been running for 10 minutes, so the disk is hung or far \
-                              too slow; the next start replays the journal";
+                let minutes = self.coordinator.state().settings().checkpoint_timeout.as_secs() / 60;
+                let reason = format!(
+                    "a checkpoint has been running for {minutes} minutes, so the disk is hung or far too slow; the \
+                     next start replays the journal"
+                );
                 return Err(Stopped::Store(reason.into()));
             }
             WakeReason::Checkpoint => {

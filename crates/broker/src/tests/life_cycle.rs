@@ -23,6 +23,7 @@ async fn skip(minutes: u64) {
 
 fn open(path: &Path, reconnect_minutes: u64) -> Rig {
     let settings = BrokerSettings {
+        checkpoint_timeout: Duration::MAX,
         session_reconnect_ms: reconnect_minutes * MINUTE_MS,
         session_grace_ms: GRACE_MINUTES * MINUTE_MS,
         ..BrokerSettings::default()

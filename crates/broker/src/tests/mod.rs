@@ -110,7 +110,9 @@ impl Rig {
             path,
             &StoreOptions { scrub_bytes_per_second: 0, ..StoreOptions::default() },
         );
-        let (handle, broker) = start_with_clock(Box::new(wall), opened, settings.clone()).unwrap();
+        // The test can skip any amount of time while the disk works on one checkpoint.
+        let settings = BrokerSettings { checkpoint_timeout: Duration::MAX, ..settings.clone() };
+        let (handle, broker) = start_with_clock(Box::new(wall), opened, settings).unwrap();
         // Callers only see `StoreFailed`.
         let run = async { broker.run().await.inspect_err(|error| eprintln!("the broker stopped: {error}")) };
         Self { handle, task: tokio::spawn(run) }

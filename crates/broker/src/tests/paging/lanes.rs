@@ -135,7 +135,6 @@ async fn a_key_on_disk_gets_its_turn_at_a_single_slot_beside_a_key_in_memory() {
     test.restart(0).await;
     let mut from_disk = 0;
     let mut was_from_disk = false;
-    // The paused clock must advance by less than ten minutes, or one slow checkpoint would pass for a hung disk.
     for _ in 0..22 {
         if !was_from_disk {
             test.publish_with_keys(&queue, std::iter::once(1), Millis(0)).await;
