@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use bbq_client::{Delivery, Nack, RESULT_BYTES_MAX, Settlement};
+use bbq_types::stack_trace::exception_line;
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::ChildStdout;
@@ -29,9 +30,11 @@ use super::record::{json_object, message_label, text_json};
 pub(super) const EXIT_DEAD_LETTER: i32 = 65;
 /// The exit code that snoozes the message, given `--snooze`: `EX_TEMPFAIL` in sysexits.h.
 const EXIT_SNOOZE: i32 = 75;
-/// How much of the end of a command's standard error goes into the reason of a nack, in bytes.
-const STDERR_TAIL_BYTES: usize = 512;
-/// How much of its last line is repeated in the first line of that reason, which has 1 KiB in all.
+/// How much of the end of a command's standard error is searched for an exception, in bytes.
+const STDERR_TAIL_BYTES: usize = 16 << 10;
+/// How much of that end is quoted in the reason of a nack.
+const QUOTED_BYTES: usize = 512;
+/// How much is repeated in the first line of that reason, which has 1 KiB in all.
 const SUMMARY_BYTES: usize = 400;
 /// The default capacity of a pipe on Linux, so that one read empties it.
 const PIPE_BYTES: usize = 64 << 10;
@@ -92,19 +95,22 @@ struct Exit {
 }
 
 impl Exit {
-    /// The reason of a nack. Lists show only its first line, so that has the last line of standard error,
-    /// where most programs put their error. The whole tail follows.
+    /// The reason of a nack. Lists show only its first line, so that line has the error. The end of standard
+    /// error follows.
     fn reason(&self) -> String {
         let tail = String::from_utf8_lossy(&self.stderr_tail);
-        let ended = self.status;
+        let ended = format!("the command ended with {}", self.status);
         let tail = tail.trim();
-        match tail.rsplit_once('\n') {
-            None if tail.is_empty() => format!("the command ended with {ended}"),
-            None => format!("the command ended with {ended}: {tail}"),
-            Some((_, last)) => {
-                let last = last[..last.floor_char_boundary(SUMMARY_BYTES)].trim();
-                format!("the command ended with {ended}: {last}\n{tail}")
-            }
+        if tail.is_empty() {
+            return ended;
+        }
+        let summary = error_in(tail);
+        let summary = &summary[..summary.floor_char_boundary(SUMMARY_BYTES)];
+        let quoted = &tail[tail.ceil_char_boundary(tail.len().saturating_sub(QUOTED_BYTES))..];
+        if summary == quoted {
+            format!("{ended}: {summary}")
+        } else {
+            format!("{ended}: {summary}\n{quoted}")
         }
     }
 
@@ -112,6 +118,18 @@ impl Exit {
     fn was_terminated(&self) -> bool {
         let signal = Signal::TERM.as_raw();
         self.status.signal() == Some(signal) || self.status.code() == Some(128 + signal)
+    }
+}
+
+/// The last line, where most programs put their error, and the exception if there is a stack trace.
+fn error_in(stderr: &str) -> String {
+    let last = stderr.lines().next_back().unwrap_or_default();
+    match exception_line(stderr) {
+        // An indented line is a frame.
+        Some(exception) if exception == last || last.starts_with(char::is_whitespace) => exception.to_owned(),
+        // The program may have logged the exception, and failed later for another reason.
+        Some(exception) => format!("{exception} … {last}"),
+        None => last.trim().to_owned(),
     }
 }
 

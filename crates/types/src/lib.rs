@@ -34,6 +34,7 @@ mod reloadable;
 mod retry;
 mod sequence_set;
 mod settings;
+pub mod stack_trace;
 mod state_list;
 mod sub_queue;
 mod time;

@@ -3,6 +3,7 @@
 //! A group is retried or deleted as a whole, so merging two errors does more harm than splitting one. IDs, counts and
 //! addresses are masked. An exception's name and a status code are kept, although they may have digits too.
 
+use bbq_types::stack_trace::exception_line;
 use http::StatusCode;
 
 const SUMMARY_BYTES_MAX: usize = 200;
@@ -58,24 +59,15 @@ pub(super) fn summarize(error: &str) -> String {
 
 /// The first line, unless that only introduces a stack trace.
 fn headline(error: &str) -> &str {
-    let mut lines = error.trim_start().lines().filter(|line| !line.trim().is_empty());
-    let first = lines.next().unwrap_or_default();
+    let first = error.trim_start().lines().next().unwrap_or_default().trim_end();
+    // Node.js first quotes the source, under a line such as `/app/main.js:10`.
     let is_place =
         !first.contains(' ') && first.rsplit_once(':').is_some_and(|(_, line)| line.parse::<u32>().is_ok());
-    let cause = if first.starts_with("Traceback") {
-        // Python ends with the exception, and indents the frames.
-        lines.rfind(|line| !line.starts_with(char::is_whitespace))
-    } else if first.contains("panicked at") && first.ends_with(':') {
-        lines.next()
-    } else if is_place {
-        // Node.js first quotes the source.
-        lines.find(|line| {
-            line.split_once(": ").is_some_and(|(name, _)| name.ends_with("Error") && !name.contains(' '))
-        })
-    } else {
-        None
-    };
-    cause.unwrap_or(first).trim()
+    let is_introduction = is_place
+        || first.starts_with("Traceback")
+        || first.starts_with("+ Exception Group Traceback")
+        || first.contains("panicked at") && first.ends_with(':');
+    if is_introduction { exception_line(error).unwrap_or(first) } else { first }
 }
 
 /// Whether a word without digits is an ID such as `cus_PlKjHgFdSaQwEr`, whose case changes more often than a name's.
@@ -322,6 +314,8 @@ mod tests {
     fn a_stack_trace_is_summarized_by_its_exception() {
         for error in [
             "Traceback (most recent call last):\n  File \"a.py\", line 3\n    run()\nTypeError: bad\n",
+            "Traceback (most recent call last):\n  File \"a.py\", line 3\nTypeError: bad\nSee the log",
+            "  + Exception Group Traceback (most recent call last):\n  |   File \"a.py\"\n  | TypeError: bad",
             "/app/a.js:10\nrun();\n^\n\nTypeError: bad\n    at main",
             "thread 'main' panicked at src/main.rs:2:5:\nTypeError: bad\nnote: run with",
             "TypeError: bad\nTraceback (most recent call last):\nKeyError: 'x'",

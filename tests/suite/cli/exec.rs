@@ -388,6 +388,19 @@ async fn a_failure_keeps_the_exit_status_and_the_end_of_standard_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn crashes_whose_traces_end_alike_form_a_failure_group_for_each_exception() {
+    let server = server_with(&["TypeError: bad", "RangeError: bad"]).await;
+    server.run(&["queue", "update", "q", "--retry-initial", "1h", "--retry-max", "1h"]).await.ok();
+    let command = "{ cat; echo; seq -f '    at main (a.js:%g)' 100; echo Node.js v26; } >&2; exit 1";
+    server.run(&["subscribe", "q", "--count", "2", "--exec", command]).await;
+    let listed = server.run(&["failures", "q", "--json"]).await.stdout;
+    for exception in ["TypeError", "RangeError"] {
+        let summary = format!("the command ended with exit status: 1: {exception}: bad … Node.js *");
+        assert!(listed.contains(&format!("\"summary\":\"{summary}\"")), "{listed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn exit_code_75_snoozes_only_if_asked_to() {
     let server = server_with(&["a"]).await;
     let outcomes = async |args: &[&str]| {
