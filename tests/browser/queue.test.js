@@ -173,7 +173,7 @@ test("failures are grouped by error, searched, retried, and deleted only after c
     await page.getByRole("searchbox", { name: "Search" }).fill("");
     await group("timeout").waitFor();
     await group("no such mailbox").getByRole("button", { name: "no such mailbox" }).press("r");
-    await button(page.getByRole("dialog", { name: "Retry 1 failed message?" }), "Retry").click();
+    await button(page.getByRole("dialog", { name: "Retry the failed messages?" }), "Retry").click();
     await waitForStatus(page, "Retried 1 message.");
     assert.deepEqual(await bodies("failing"), ["ada", "bob", "joe"]);
   });

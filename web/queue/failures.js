@@ -248,8 +248,8 @@ export class Failures {
   #retry(group) {
     const { selection, text, exception } = this.#target(group);
     const counts = group ?? this.#scan.totals;
-    const number = plural(sizeOf(counts) - this.#lockedIn(counts), "failed message");
-    const title = `Retry ${this.#scan.hasMore ? "at least " : ""}${number}?`;
+    // The title has no number, because more messages may have failed since the scan.
+    const title = "Retry the failed messages?";
     const question = html`${text} become ready now. At the last scan: ${describe(counts)}. ${exception}`;
     return new Actions(this.#queue, this.#changed).ask("retry", selection, title, question);
   }
