@@ -1,8 +1,9 @@
 //! `bbq restore`: creates a data directory from a backup.
 
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bbq_cli::output::{Output, byte_progress_bar, print_stderr};
 use bbq_cli::{GlobalArgs, backup_json};
 use bbq_os::files::{self, Content, Origin};
@@ -55,7 +56,7 @@ pub(super) struct Restore {
 impl Restore {
     /// Keeps an operator from replacing a node by a server that serves old data on its own. Returns whether
     /// the backup is a cluster's.
-    fn check_for_cluster(&self, cluster_id: Option<u64>) -> Result<bool> {
+    fn check_for_cluster(&self, early: Option<&EarlyRestore>) -> Result<bool> {
         let owner = DirectoryOwner::of(&self.data_dir);
         if matches!(owner, DirectoryOwner::Member | DirectoryOwner::UnknownMember) {
             bail!(
@@ -64,7 +65,16 @@ impl Restore {
                 owner.damage_advice()
             );
         }
-        let Some(cluster_id) = cluster_id else { return Ok(false) };
+        if let Some(early) = early {
+            ensure!(
+                !early.is_from_cluster() || self.force_new_cluster,
+                "{} is a backup of a cluster, and was not restored. To convert it, pass --force-new-cluster; \
+                 {SEPARATE_SYSTEM}",
+                self.file.display()
+            );
+            return Ok(early.is_from_cluster());
+        }
+        let Some(cluster_id) = backup_cluster_id(&self.file)? else { return Ok(false) };
         if !self.force_new_cluster {
             bail!(
                 "{} is a backup of cluster {cluster_id:x}, and was not restored. A damaged node needs no \
@@ -106,10 +116,15 @@ impl Restore {
 
     pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
         bbq_store::check_format_version(&self.data_dir)?;
+        // The file is opened several times.
+        ensure!(
+            !self.file.metadata().is_ok_and(|it| it.is_dir() || it.file_type().is_fifo()),
+            "{} is a directory or a pipe; pass a file written by `bbq backup`",
+            self.file.display()
+        );
         let early = EarlyRestore::prepare(&self.file, &self.early)?;
-        let cluster_id =
-            early.as_ref().map_or_else(|| backup_cluster_id(&self.file), |it| Ok(it.cluster_id()))?;
-        let is_from_cluster = self.check_for_cluster(cluster_id)?;
+        let is_from_cluster = self.check_for_cluster(early.as_ref())?;
+        let has_tokens = self.keep_tokens && early.as_ref().is_none_or(EarlyRestore::has_tokens);
         let mut config = match self.loaded_config.take() {
             Some(config) => *config,
             None => self.server_config()?,
@@ -125,20 +140,29 @@ impl Restore {
                 bar.set_length(total);
                 bar.set_position(read);
             };
-            let verify = |staged: &Path| {
-                if skip_trial_start {
-                    // The operator has no better backup, and takes the risk.
-                    return Ok(());
+            let prepare = |staged: &Path| {
+                // An operator who skips the trial has no better backup, and takes the risk.
+                if !skip_trial_start {
+                    server::trial_start(staged, &config)?;
                 }
-                server::trial_start(staged, &config).map_err(|error| format!("{error:#}"))
+                // The backup has no secrets, so the profile needs a new admin token. The request is staged too, so
+                // that no interruption leaves the directory without it.
+                if has_tokens {
+                    server::request_admin_token(staged)?;
+                }
+                anyhow::Ok(())
             };
+            let verify = |staged: &Path| prepare(staged).map_err(|error| format!("{error:#}"));
             let policy = RestorePolicy { keeps_tokens: keep_tokens, verify: &verify };
             let restored = match early {
                 Some(early) => early.run(&policy, &from, &to, &config.store, &mut progress),
                 None => match restore_with(&policy, &from, &to, &config.store, &mut progress) {
-                    Ok(info) => {
-                        Ok(Restored { info, changes: Vec::new(), has_old_ca: false, has_tokens: keep_tokens })
-                    }
+                    Ok(info) => Ok(Restored {
+                        info,
+                        changes: Vec::new(),
+                        has_old_ca: false,
+                        serve_flags: String::new(),
+                    }),
                     Err(error) => Err(error.into()),
                 },
             };
@@ -152,7 +176,7 @@ impl Restore {
                 }
                 _ => error,
             })?;
-        let Restored { info: restored, changes, has_old_ca, has_tokens } = restored;
+        let Restored { info: restored, changes, has_old_ca, serve_flags } = restored;
         for change in &changes {
             print_stderr(format_args!("note: {change}"));
         }
@@ -163,15 +187,14 @@ impl Restore {
             print_stderr(if is_from_cluster { NO_CA_FOR_CLUSTER } else { NO_CA_FOR_SERVER });
         }
         if has_tokens {
-            // The backup has no secrets, so the profile needs a new admin token.
-            server::request_admin_token(&data_dir)?;
             print_stderr(format_args!(
                 "warning: tokens that were revoked after the backup are valid again; review `bbq token list`"
             ));
         } else {
+            let remedy = if keep_tokens { "" } else { "; --keep-tokens restores them" };
             print_stderr(format_args!(
                 "warning: no tokens were restored, so all clients need new ones, also in place of those in \
-                 auth.admin_token_file and auth.app_token_file; --keep-tokens restores them"
+                 auth.admin_token_file and auth.app_token_file{remedy}"
             ));
         }
         let path = files::shell_quote(&data_dir);
@@ -179,7 +202,7 @@ impl Restore {
         let next_step = if is_from_cluster {
             "start all nodes with their usual settings and `--set cluster.bootstrap=true`".to_owned()
         } else {
-            format!("`bbq serve --data-dir {path}` serves it")
+            format!("`bbq serve --data-dir {path}{serve_flags}` serves it")
         };
         let text = format!("{path} holds the state at entry {}; {next_step}", restored.applied.index);
         let mut json = backup_json(&file, restored);

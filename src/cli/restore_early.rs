@@ -30,7 +30,8 @@ pub(super) struct Restored {
     pub(super) changes: Vec<String>,
     /// Whether the directory has the files with which clients can keep their CA.
     pub(super) has_old_ca: bool,
-    pub(super) has_tokens: bool,
+    /// The flags that the server needs for that, each after a space.
+    pub(super) serve_flags: String,
 }
 
 pub(super) struct EarlyRestore {
@@ -63,8 +64,14 @@ impl EarlyRestore {
         Ok(Some(Self { header, old_directory, unknown_ids }))
     }
 
-    pub(super) fn cluster_id(&self) -> Option<u64> {
-        self.header.cluster_id
+    pub(super) fn is_from_cluster(&self) -> bool {
+        self.header.cluster_id.is_some()
+            || self.old_directory.as_ref().is_some_and(|old| old.is_node_of_format_3)
+    }
+
+    /// Whether the backup or the old directory has the tokens.
+    pub(super) fn has_tokens(&self) -> bool {
+        self.header.format.backs_up_tokens() || self.old_directory.is_some()
     }
 
     /// Like [`bbq_store::restore_with`]. Blocks.
@@ -76,8 +83,8 @@ impl EarlyRestore {
         options: &StoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restored> {
+        let lacks_tokens = policy.keeps_tokens && !self.has_tokens();
         let Self { header, old_directory, unknown_ids } = self;
-        let lacks_tokens = policy.keeps_tokens && !header.format.backs_up_tokens() && old_directory.is_none();
         let size = std::fs::metadata(file).map_or(0, |metadata| metadata.len());
         let archive =
             Archive::open(file, header, &mut |read| progress(read, size)).map_err(to_command_error)?;
@@ -100,6 +107,9 @@ impl EarlyRestore {
         let notes = restore_by(build, policy.verify, file, directory)?;
         let mut changes: Vec<_> =
             notes.iter().map(|(change, things)| format!("{change}: {}", things.join(", "))).collect();
+        if old_directory.is_none() {
+            changes.push("to keep the old CA, restore again with --old-data-dir".to_owned());
+        }
         if lacks_tokens {
             changes.push(
                 "this format's backups have no tokens; to keep them, restore again with --old-data-dir"
@@ -110,15 +120,18 @@ impl EarlyRestore {
             "the API has changed since this format, so upgrade the client libraries and the command line too"
                 .to_owned(),
         );
+        let mut serve_flags = String::new();
         if let Some(TlsFiles::Certificate { .. }) = tls {
-            changes.push(certificate_advice(directory));
+            let [certificate, key, ca] = certificate_paths(directory).map(|path| files::shell_quote(&path));
+            let profile = files::shell_quote(&directory.join("client.toml"));
+            serve_flags = format!(" --set tls.certificate={certificate} --set tls.key={key}");
+            changes.push(format!(
+                "this format did not store the key of its CA, so clients keep their CA file only with the old \
+                 certificate: always serve with{serve_flags}. For the command line, use BBQ_PROFILE={profile} \
+                 BBQ_CA_FILE={ca} instead of --profile"
+            ));
         }
-        Ok(Restored {
-            info: archive.info(),
-            changes,
-            has_old_ca: tls.is_some(),
-            has_tokens: policy.keeps_tokens && !lacks_tokens,
-        })
+        Ok(Restored { info: archive.info(), changes, has_old_ca: tls.is_some(), serve_flags })
     }
 }
 
@@ -151,15 +164,6 @@ fn write_tls_files(directory: &Path, tls: &TlsFiles) -> Result<()> {
     Ok(())
 }
 
-fn certificate_advice(directory: &Path) -> String {
-    let [certificate, key, ca] = certificate_paths(directory).map(|path| files::shell_quote(&path));
-    format!(
-        "this format did not store the key of its CA, so clients keep their CA file only with the old \
-         certificate: serve with --set tls.certificate={certificate} --set tls.key={key}, and set BBQ_CA_FILE={ca} \
-         for the new client.toml"
-    )
-}
-
 /// Replaces the error about a data directory of an early format by the steps that bring its data across.
 pub(super) fn advise(error: anyhow::Error) -> anyhow::Error {
     let Some(OpenError::UnsupportedFormat { directory, found }) =
@@ -172,6 +176,7 @@ pub(super) fn advise(error: anyhow::Error) -> anyhow::Error {
     anyhow!(
         "data directory {old} has format {found}, which only a restore converts. Nothing was changed. 1. Build bbq at \
          commit {commit}. 2. With that build, run `bbq serve --data-dir {old}` and `bbq backup old.backup`, and stop \
-         the server. 3. With this build, run `bbq restore old.backup --data-dir NEW --keep-tokens --old-data-dir {old}`"
+         the server. 3. With this build, run `bbq restore old.backup --data-dir NEW --keep-tokens --old-data-dir {old}`; \
+         for a cluster, add --force-new-cluster"
     )
 }

@@ -109,6 +109,7 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     // Before any file is written, including the audit log.
     bbq_store::check_format_version(&config.data_dir)?;
+    bbq_store::check_no_unfinished_restore(&config.data_dir)?;
     let _log_guard = bbq_telemetry::logs::install(&config.log)?;
     let metrics = bbq_telemetry::metrics::install()?;
     memory::report_budget(&config);

@@ -4,6 +4,7 @@ Every test runs with a wall clock that starts an hour after its sample was recor
 """
 
 import json
+import re
 import signal
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -423,6 +424,20 @@ def test_the_backup_of_a_cluster_becomes_a_cluster_again(shell, version, old):
     api.with_token(sample.secret("publisher")).publish("jobs", "new")
     assert sorted(map(body_of, consume(api, "jobs", 3))) == ["leased", "new", "ready"]
     cluster.stop_and_check()
+
+
+@pytest.mark.parametrize("version", CLUSTER_FORMATS)
+def test_the_backup_of_a_cluster_needs_its_flag(shell, version):
+    command = Sample(shell, version, "cluster").restore_command().replace("--force-new-cluster", "")
+    assert "To convert it, pass --force-new-cluster" in assert_refused(shell, command)
+
+
+def test_the_printed_commands_serve_format_1_with_its_old_certificate(shell):
+    output = shell.run(Sample(shell, 1).restore_command() + " 2>&1")
+    shell.serve(re.search(r"`(bbq serve .*)` serves it", output)[1])
+    variables = re.search(r"use (BBQ_PROFILE=.*) instead", output)[1]
+    assert "defaults" in shell.run(f"{variables} bbq queue list")
+    assert "defaults" in shell.run("BBQ_PROFILE=bbq-data/client.toml BBQ_CA_FILE=old/ca.pem bbq queue list")
 
 
 @every_format

@@ -27,6 +27,8 @@ use crate::format::{EarlyFormat, without_crc};
 pub struct OldDirectory {
     /// `None` if the directory has no generated certificate.
     pub tls: Option<TlsFiles>,
+    /// Whether the directory is that of a cluster node of format 3, whose backups have no cluster ID.
+    pub is_node_of_format_3: bool,
     /// Today's row of each token, by its ID.
     pub(crate) tokens: Vec<(String, Bytes)>,
 }
@@ -74,7 +76,7 @@ impl OldDirectory {
             EarlyFormat::V6 | EarlyFormat::V13 => read_authority(root)?.map(TlsFiles::Authority),
         };
         let tokens = if format.backs_up_tokens() { Vec::new() } else { read_tokens(root)? };
-        Ok(Self { tls, tokens })
+        Ok(Self { tls, is_node_of_format_3: root.join("node.json").exists(), tokens })
     }
 }
 

@@ -41,8 +41,9 @@ mod store;
 pub use backup::block_file::{Block, BlockFile};
 pub use backup::import::Import;
 pub use backup::restore::{
-    BackupInfo, RestoreError, RestorePolicy, backup_cluster_id, epochs_to_skip, install_snapshot,
-    is_restored, restore, restore_by, restore_with, restore_with_env, stage_snapshot, verify,
+    BackupInfo, RestoreError, RestorePolicy, backup_cluster_id, check_no_unfinished_restore, epochs_to_skip,
+    install_snapshot, is_restored, restore, restore_by, restore_with, restore_with_env, stage_snapshot,
+    verify,
 };
 pub use backup::{Backup, BackupRequest, PinGuard};
 pub use directory::{DirectoryLock, has_data, lock_directory, set_aside};

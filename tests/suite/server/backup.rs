@@ -204,10 +204,27 @@ async fn an_invalid_backup_file_is_rejected_with_the_offset() {
     let truncated = restore("cut").await;
     assert!(truncated.contains("damaged at byte") && truncated.contains("without a trailer"), "{truncated}");
     assert!(restore("other").await.contains("is not a bbq backup"));
+    fs::create_dir(path("folder")).unwrap();
+    assert!(restore("folder").await.contains("is a directory or a pipe"));
     let missing = restore("missing").await;
     assert!(missing.contains("missing"), "{missing}");
     assert_eq!(missing.matches("No such file").count(), 1, "the cause is repeated: {missing}");
     assert!(!directory.path().join("data").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_server_starts_in_place_of_an_interrupted_restore() {
+    for temporary in [".data.restoring", "data/.restoring"] {
+        let setup = Setup::new();
+        fs::create_dir_all(setup.data().with_file_name(temporary)).unwrap();
+        let output = setup.run().await;
+        assert_eq!(output.code, Some(1), "{}", output.stderr);
+        assert!(
+            output.stderr.contains("repeat it") && output.stderr.contains(temporary),
+            "{}",
+            output.stderr
+        );
+    }
 }
 
 /// Backs up a schedule of each policy, lets several of their times pass, and restores with `flags`.

@@ -62,11 +62,25 @@ pub fn is_restored(root: &Path) -> Result<bool, OpenError> {
     marker.try_exists().context("stat", &marker)
 }
 
+/// Keeps a server from starting with a new CA and no data where a restore was to put its data. Blocking.
+///
+/// # Errors
+/// [`RestoreError::Unfinished`] if a restore to `root` is running or was interrupted.
+pub fn check_no_unfinished_restore(root: &Path) -> Result<(), RestoreError> {
+    match [root.join(RESTORING), temporary_path(root)].into_iter().find(|path| path.is_dir()) {
+        Some(temporary) if !root.join("FORMAT").exists() => {
+            Err(RestoreError::Unfinished { directory: root.to_owned(), temporary })
+        }
+        _ => Ok(()),
+    }
+}
+
 /// The choices of [`restore_with`].
 pub struct RestorePolicy<'a> {
     /// Whether to keep the access tokens, including those that were revoked after the backup.
     pub keeps_tokens: bool,
-    /// Examines the complete directory before it is moved into place. An error or a panic refuses the backup.
+    /// Examines the complete directory before it is moved into place, and may add files that are not the store's.
+    /// An error or a panic refuses the backup.
     pub verify: &'a dyn Fn(&Path) -> Result<(), String>,
 }
 
@@ -128,6 +142,13 @@ pub enum RestoreError {
         .temporary.display()
     )]
     InProgress { temporary: PathBuf },
+    #[error(
+        "a restore to {} has not finished; wait for it, or repeat it if it was interrupted. To start without the \
+            backup, remove {}",
+        .directory.display(),
+        .temporary.display()
+    )]
+    Unfinished { directory: PathBuf, temporary: PathBuf },
     #[error(
         "the disk has {} MiB free, but {} MiB are needed; free some disk space",
         .free >> 20,
