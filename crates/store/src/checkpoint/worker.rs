@@ -145,7 +145,10 @@ impl CheckpointWorker {
             match next {
                 Action::Request(CheckpointRequest::Checkpoint(input)) => {
                     self.checkpoint(*input, &mut requests).await?;
-                    // Reclaim space here too, or back-to-back checkpoints would leave no time for it.
+                    // Sweep and reclaim space here too, or back-to-back checkpoints would leave no time for either.
+                    if !self.sweeps.is_empty() && !self.pins.has_backup() {
+                        self.run_sweep_step().await?;
+                    }
                     self.reclaim_space(&mut blob_gc).await?;
                 }
                 Action::Request(CheckpointRequest::RollBack) => self.roll_back().await?,

@@ -275,15 +275,22 @@ fn read_in_a_loop(reader: &Reader, stop: &AtomicBool) -> usize {
     reads
 }
 
+fn has_sweeps(harness: &Harness) -> bool {
+    harness.store.shared.get().is_ok_and(|state| !state.sweeps.is_empty())
+}
+
 /// Appends entries with a checkpoint after every 40. Returns the error if the store fails.
 fn run_entries(harness: &mut Harness, entries: u64) -> Option<String> {
     for entry in 1..=entries {
         harness.step();
-        if entry % 40 == 0 {
+        // A compaction waits for the sweeps. Each checkpoint advances them, however busy the machine is.
+        let mut is_due = entry % 40 == 0;
+        while is_due {
             harness.begin_checkpoint();
             if let Some(error) = wait_until_idle(harness) {
                 return Some(error);
             }
+            is_due = has_sweeps(harness);
         }
     }
     None
@@ -298,13 +305,13 @@ fn runtime_compaction_is_invisible_to_readers() {
     let reader = harness.store.reader();
     let until = Arc::clone(&stop);
     let reads = std::thread::spawn(move || read_in_a_loop(&reader, &until));
-    while harness.last.index < ENTRIES {
+    while harness.last.index < ENTRIES || harness.compacted < 3 {
+        assert!(harness.last.index < 10 * ENTRIES, "only {} compactions", harness.compacted);
         assert_eq!(run_entries(&mut harness, 40), None);
         harness.check();
     }
     stop.store(true, Ordering::Relaxed);
     assert!(reads.join().unwrap() > 0);
-    assert!(harness.compacted > 2, "{}", harness.compacted);
     harness.synced();
     drop(harness);
     assert_eq!(leftover_directories(path), [false; 2]);

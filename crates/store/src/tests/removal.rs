@@ -291,6 +291,23 @@ fn deleting_a_queue_removes_only_its_own_data() {
     );
 }
 
+/// The checkpoint thread finds its next request, the one to stop, as soon as the checkpoint is done.
+#[test]
+fn a_sweep_advances_although_the_checkpoint_thread_is_never_idle() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = Harness::open(directory.path(), 0);
+    harness.push(&[create()]);
+    store(&mut harness, 100, 1000);
+    harness.push(&[bbq_types::Command::DeleteQueue { queue: QUEUE }]);
+    harness.synced();
+    harness.begin_checkpoint();
+    drop(harness);
+    let directory = Directory::open(Arc::new(OsEnv), directory.path(), 4 << 20).unwrap();
+    let state = StateDb::open(directory, &options()).unwrap();
+    assert!(state.queues.is_empty(), "the checkpoint must have finished");
+    assert!(state.chunks.is_empty());
+}
+
 /// Simulates a kill after the transaction that scheduled a sweep, before its first step.
 #[test]
 fn pending_sweep_runs_after_a_restart() {
