@@ -67,6 +67,10 @@ impl Holds {
         !self.rates.is_empty()
     }
 
+    pub fn has_key_rates(&self) -> bool {
+        self.rates.keys().any(|subject| matches!(subject, Subject::Key(_)))
+    }
+
     pub fn is_paused(&self, entry: &Entry, now: u64) -> bool {
         Subject::of(entry).any(|subject| self.pause_ends.get(&subject).is_some_and(|&end| now < end))
     }

@@ -158,6 +158,8 @@ impl Model {
         // The old one's backoff may not be over, its turn may have come too early, or it had no known place.
         let may_go_last = now < old.ready.1 || self.awaits_predecessor(&old) || old.is_suspect();
         let new = self.entry(sequence);
+        // The place includes the lane.
+        new.is_redriven = old.is_redriven;
         if may_go_last {
             new.kept_place = Some((old.place().0, now));
             return;

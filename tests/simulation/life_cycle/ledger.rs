@@ -49,6 +49,8 @@ pub struct Ledger {
     pub queue: Model,
     /// The memory of the queue at the last audit.
     pub footprint: Footprint,
+    /// The memory of the tombstones that redrives have left in the dead-letter queue, in bytes.
+    pub dead_letter_tombstones: u64,
     /// The state of its circuit at the last audit.
     pub circuit: Option<CircuitState>,
     dead_letters: Model,
@@ -76,6 +78,7 @@ impl Ledger {
         Self {
             queue,
             footprint: Footprint::default(),
+            dead_letter_tombstones: 0,
             circuit: None,
             dead_letters,
             was_redriven: false,
@@ -328,6 +331,7 @@ impl Ledger {
             Err(BrokerError::NoQueue(name)) => panic!("{name} is missing, and with it {departed:?}"),
             view => view.unwrap(),
         };
+        self.dead_letter_tombstones = view.footprint.tombstones;
         let name = target.name.clone();
         let arrived = view.record.next_sequence.0 - target.next_sequence;
         assert_eq!(arrived, departed.len() as u64, "the dead letters that {name} got of {departed:?}");
@@ -483,9 +487,8 @@ impl Model {
             assert!(!amount.exceeds(settings), "{name} holds {amount:?}, which exceeds its limit");
         }
         let sum = Amount::of(dropped.iter().map(|entry| entry.size));
-        // Deliveries go on while the server reads the page whose messages it has to drop.
-        let ready =
-            || self.ready(now).filter(|(sequence, _)| !self.has_pages || !delivered.contains(sequence));
+        // Deliveries go on while the server reads the pages or the sizes of the messages that it has to drop.
+        let ready = || self.ready(now).filter(|(sequence, _)| !delivered.contains(sequence));
         let was_blocked = |entry: &Entry| {
             settings.ordering != Ordering::Unordered && overdue.values().any(|it| it.group == entry.group)
         };

@@ -177,6 +177,10 @@ fn plan_with_max_in_flight(seed: u64) -> Plan {
     plan_of(seed).with_max_in_flight(&mut SmallRng::seed_from_u64(seed))
 }
 
+fn plan_with_holds(seed: u64) -> Plan {
+    plan_of(seed).with_holds(&mut SmallRng::seed_from_u64(seed))
+}
+
 #[test]
 fn no_job_is_lost_doubled_or_stuck() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
@@ -240,12 +244,20 @@ fn pauses_and_rates_hold_back_their_own_jobs_and_no_other() {
         &["held by a pause", "held by the rate of a kind or key", "restarts with held messages"];
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
     let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(10, ROUNDS)).div_ceil(2);
-    let plan = |seed| plan_of(seed).with_holds(&mut SmallRng::seed_from_u64(seed));
     let mut log = Log::default();
-    let failed: Vec<_> = (first..first + runs).filter(|&seed| !log.run(&plan(seed), seed)).collect();
+    let failed: Vec<_> =
+        (first..first + runs).filter(|&seed| !log.run(&plan_with_holds(seed), seed)).collect();
     assert!(failed.is_empty(), "{} of {runs} seeds failed: {failed:?}", failed.len());
     if runs >= ROUNDS / 2 {
         assert_eq!(log.tally.missing(EVENTS), None);
+    }
+}
+
+/// In these plans, a pass waits for the pager and puts a lane to sleep, when the log entry is full already.
+#[test]
+fn a_queue_goes_on_after_a_pass_that_only_puts_lanes_to_sleep() {
+    for seed in [1176, 1283] {
+        assert!(Log::default().run(&plan_with_holds(seed), seed));
     }
 }
 

@@ -1038,6 +1038,10 @@ impl Model {
                 log.count("beyond the look-ahead");
                 continue;
             }
+            // The state of a key's rate needs the same memory. Without it, the key's message holds up its lane.
+            if self.holds.has_key_rates() && memory.look_ahead.is_used_up() {
+                return log.count("no memory for a rate");
+            }
             panic!("{name} {sequence} is ready, but is not delivered to {idle:?}: {memory:?}");
         }
     }

@@ -41,6 +41,8 @@ impl Order {
         if queue.settings.ordering != Ordering::Unordered {
             return;
         }
+        // A lane stands still while there is no memory for the rate of its next message's key.
+        let may_stand_still = queue.is_short_of_memory && queue.holds.has_key_rates();
         for (&sequence, entry) in &queue.entries {
             if let Some(displacement) = entry.replaced.last().and_then(|old| self.displaced.remove(old)) {
                 self.displaced.insert(sequence, displacement);
@@ -56,7 +58,11 @@ impl Order {
         for (sequence, entry) in delivered.iter().filter(|(_, entry)| !entry.is_suspect()) {
             for &(other, passed) in waiting.iter().filter(|(_, it)| !queue.may_have_left(entry, it, now)) {
                 let what = || format!("{} {sequence} was delivered before {other}", queue.name);
-                assert!(passed.priority <= entry.priority, "{}, which has a higher priority", what());
+                assert!(
+                    passed.priority <= entry.priority || may_stand_still,
+                    "{}, which has a higher priority",
+                    what()
+                );
                 let is_in_common_order = |it: &Entry| {
                     it.fairness_key.is_none() && !it.is_redriven && !queue.holds.may_have_set_aside(it)
                 };

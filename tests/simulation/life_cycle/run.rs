@@ -266,7 +266,13 @@ impl Run<'_> {
 
     async fn create_sink(&mut self, handle: &Handle) {
         let Some(plan) = &self.plan.sink else { return };
-        handle.create(plan.name.clone(), plan.settings.clone()).await.unwrap();
+        match handle.create(plan.name.clone(), plan.settings.clone()).await {
+            // Holds have taken the memory that the deleted sink had.
+            Err(BrokerError::TooManyQueues(_)) if self.ledgers[0].queue.is_short_of_memory => {
+                return self.log.count("refused for memory");
+            }
+            created => drop(created.unwrap()),
+        }
         self.sink = Some(Ledger::new(plan, &self.plan.broker));
     }
 
@@ -469,7 +475,8 @@ impl Run<'_> {
         Footprint {
             leased: sum(|it| it.leased),
             look_ahead: sum(|it| it.look_ahead),
-            tombstones: sum(|it| it.tombstones),
+            tombstones: sum(|it| it.tombstones)
+                + self.ledgers.iter().map(|ledger| ledger.dead_letter_tombstones).sum::<u64>(),
             pages: sum(|it| it.pages),
             delayed_runs: sum(|it| it.delayed_runs),
             ..Footprint::default()

@@ -162,8 +162,10 @@ impl Dispatcher {
             }
         };
         self.read_ahead.refill(state, batch, id, needs);
-        // A queue that has only run out of budget stays runnable.
-        if blocked != Blocked::Budget {
+        if blocked == Blocked::Budget {
+            // A plan that only puts lanes to sleep applies no command, which would make the queue runnable.
+            state.waits_mut().make_runnable(Work::Dispatch, id);
+        } else {
             state.waits_mut().finish(Work::Dispatch, id);
         }
         if let Some(wake) = blocked.wake() {
@@ -288,20 +290,25 @@ impl Dispatcher {
                 plan.candidates.iter().zip(&plan.messages).filter(|(it, _)| it.terms_index.is_some());
             self.read_ahead
                 .remove(id, leased.map(|(_, (sub_queue, message))| (*sub_queue, message.sequence)));
-            apply_leases(state, batch, id, plan);
+            let planned = plan.candidates.iter().filter(|it| it.terms_index.is_some()).count();
+            if apply_leases(state, batch, id, plan) < planned {
+                // The sleeps count every planned lease against its rates. The next pass finds the right times.
+                return;
+            }
         }
         state.put_lanes_to_sleep(id, &sleeps);
     }
 }
 
-/// Applies a plan as one `Command::Lease`, and sends each consumer the leases that the engine granted.
+/// Applies a plan as one `Command::Lease`, and sends each consumer the leases that the engine granted. Returns their
+/// number.
 ///
 /// In an at-most-once queue, a worker acks a message when it has a slot for it, and can give it back until then. If
 /// the queue is ordered, it makes the lease final instead, which holds back the next message. Any other stream gets
 /// a final lease. A Receive call needs no flow control, so its messages are acked at once.
-fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
+fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) -> usize {
     let Plan { owners, candidates, messages, charges, .. } = plan;
-    let Some(queue) = state.engine().queue(id) else { return };
+    let Some(queue) = state.engine().queue(id) else { return 0 };
     let at_most_once = queue.at_most_once();
     let takes_starts = at_most_once && queue.is_ordered() && state.engine().version() >= STARTS_SINCE;
     let attempts_max = queue.settings().max_attempts;
@@ -325,6 +332,7 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
     let outcome = state.apply(batch, Command::Lease { queue: id, terms, candidates: candidates.clone() });
     let granted = if let Outcome::Leased(granted) = outcome { granted } else { Vec::new() };
     charge_rates(state, batch, id, charges, &granted);
+    let granted_count = granted.len();
     let mut granted = granted.into_iter().peekable();
     let epoch = state.engine().record().epoch;
     let mut delivered = 0;
@@ -396,6 +404,7 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
             state.consumers_mut().deliver(batch, owner, deliveries);
         }
     }
+    granted_count
 }
 
 /// Logs those of a plan's `charges` whose messages the engine has leased.

@@ -193,6 +193,19 @@ fn each_key_has_its_own_rate_which_a_hold_replaces() {
 }
 
 #[test]
+fn a_successor_that_must_wait_uses_none_of_its_keys_rate() {
+    check(
+        "queue q 600s key-rate:1/10s
+         publish q a&k*x
+         join q s
+         delivered q -> s:a#1
+         advance 10s
+         publish q b&k**x c&k
+         delivered q -> s:c#1",
+    );
+}
+
+#[test]
 fn a_retry_counts_against_the_rate_of_its_key_until_the_rate_is_removed() {
     check(
         "queue q key-rate:1/10s
