@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use bbq_client::{Delivery, Nack, RESULT_BYTES_MAX, Settlement};
-use bbq_types::stack_trace::exception_line;
+use bbq_types::stack_trace::{exception_line, is_ending};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::ChildStdout;
@@ -125,10 +125,9 @@ impl Exit {
 fn error_in(stderr: &str) -> String {
     let last = stderr.lines().next_back().unwrap_or_default();
     match exception_line(stderr) {
-        // An indented line is a frame.
-        Some(exception) if exception == last || last.starts_with(char::is_whitespace) => exception.to_owned(),
+        Some(exception) if exception == last.trim() || is_ending(last) => exception.to_owned(),
         // The program may have logged the exception, and failed later for another reason.
-        Some(exception) => format!("{exception} … {last}"),
+        Some(exception) => format!("{exception} … {}", last.trim()),
         None => last.trim().to_owned(),
     }
 }

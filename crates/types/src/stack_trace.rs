@@ -7,6 +7,8 @@
 const ERROR_PREFIXES: [&str; 3] = ["panic: ", "fatal error: ", "Caused by: "];
 /// The beginnings of frames, after their indentation.
 const FRAME_PREFIXES: [&str; 2] = ["at ", "from "];
+/// The beginnings of the indented lines that end a trace of Java, of PHP, or of a Python exception group.
+const CLOSING_PREFIXES: [&str; 3] = ["... ", "thrown in ", "+-"];
 
 /// The line that names the last exception in `text`, or `None` if `text` has no stack trace.
 #[must_use]
@@ -15,10 +17,10 @@ pub fn exception_line(text: &str) -> Option<&str> {
     let frames_end = lines.iter().rposition(|line| is_indented(line)).unwrap_or(0);
     let named = lines.iter().enumerate().rev().find_map(|(index, &line)| {
         let mut later = lines[index + 1..].iter().copied();
-        if line.starts_with("Traceback") || line.starts_with("Exception Group Traceback") {
+        if begins_python_trace(line) {
             // Python's exception follows the frames. Its message and notes may have more lines.
             later.find(|line| !is_indented(line))
-        } else if line.contains("panicked at") && line.ends_with(':') {
+        } else if begins_rust_panic(line) {
             later.next()
         } else {
             (index < frames_end && !is_indented(line) && names_exception(line)).then_some(line)
@@ -27,6 +29,29 @@ pub fn exception_line(text: &str) -> Option<&str> {
     // An application's exception may have any name, such as `CardDeclined`.
     let above_frames = || lines.array_windows().rfind(|[line, next]| !is_indented(line) && is_frame(next));
     named.or_else(|| above_frames().map(|[line, _]| *line)).map(str::trim)
+}
+
+/// Whether `line` only introduces a stack trace, and says nothing about the error.
+#[must_use]
+pub fn is_introduction(line: &str) -> bool {
+    // Node.js first quotes the source, under a line such as `/app/main.js:10`.
+    let is_place =
+        !line.contains(' ') && line.rsplit_once(':').is_some_and(|(_, number)| number.parse::<u32>().is_ok());
+    is_place || begins_python_trace(without_margin(line)) || begins_rust_panic(line)
+}
+
+/// Whether `line` can be the last line of a stack trace, and says nothing about the error.
+#[must_use]
+pub fn is_ending(line: &str) -> bool {
+    is_frame(line) || is_indented_with(line, &CLOSING_PREFIXES)
+}
+
+fn begins_python_trace(line: &str) -> bool {
+    line.starts_with("Traceback") || line.starts_with("Exception Group Traceback")
+}
+
+fn begins_rust_panic(line: &str) -> bool {
+    line.contains("panicked at") && line.ends_with(':')
 }
 
 /// Python draws a margin beside the exceptions of a group.
@@ -39,7 +64,11 @@ fn is_indented(line: &str) -> bool {
 }
 
 fn is_frame(line: &str) -> bool {
-    is_indented(line) && FRAME_PREFIXES.iter().any(|prefix| line.trim_start().starts_with(prefix))
+    is_indented_with(line, &FRAME_PREFIXES)
+}
+
+fn is_indented_with(line: &str, prefixes: &[&str]) -> bool {
+    is_indented(line) && prefixes.iter().any(|prefix| line.trim_start().starts_with(prefix))
 }
 
 fn names_exception(line: &str) -> bool {

@@ -3,7 +3,7 @@
 //! A group is retried or deleted as a whole, so merging two errors does more harm than splitting one. IDs, counts and
 //! addresses are masked. An exception's name and a status code are kept, although they may have digits too.
 
-use bbq_types::stack_trace::exception_line;
+use bbq_types::stack_trace::{exception_line, is_introduction};
 use http::StatusCode;
 
 const SUMMARY_BYTES_MAX: usize = 200;
@@ -60,14 +60,7 @@ pub(super) fn summarize(error: &str) -> String {
 /// The first line, unless that only introduces a stack trace.
 fn headline(error: &str) -> &str {
     let first = error.trim_start().lines().next().unwrap_or_default().trim_end();
-    // Node.js first quotes the source, under a line such as `/app/main.js:10`.
-    let is_place =
-        !first.contains(' ') && first.rsplit_once(':').is_some_and(|(_, line)| line.parse::<u32>().is_ok());
-    let is_introduction = is_place
-        || first.starts_with("Traceback")
-        || first.starts_with("+ Exception Group Traceback")
-        || first.contains("panicked at") && first.ends_with(':');
-    if is_introduction { exception_line(error).unwrap_or(first) } else { first }
+    if is_introduction(first) { exception_line(error).unwrap_or(first) } else { first }
 }
 
 /// Whether a word without digits is an ID such as `cus_PlKjHgFdSaQwEr`, whose case changes more often than a name's.

@@ -401,6 +401,19 @@ async fn crashes_whose_traces_end_alike_form_a_failure_group_for_each_exception(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn indented_errors_after_the_same_logged_trace_form_a_failure_group_each() {
+    let server = server_with(&["  disk full", "  no account"]).await;
+    server.run(&["queue", "update", "q", "--retry-initial", "1h", "--retry-max", "1h"]).await.ok();
+    let command = "{ echo TimeoutError: retrying; echo '    at main'; cat; } >&2; exit 1";
+    server.run(&["subscribe", "q", "--count", "2", "--exec", command]).await;
+    let listed = server.run(&["failures", "q", "--json"]).await.stdout;
+    for error in ["disk full", "no account"] {
+        let summary = format!("the command ended with exit status: 1: TimeoutError: retrying … {error}");
+        assert!(listed.contains(&format!("\"summary\":\"{summary}\"")), "{listed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn exit_code_75_snoozes_only_if_asked_to() {
     let server = server_with(&["a"]).await;
     let outcomes = async |args: &[&str]| {
