@@ -108,13 +108,8 @@ impl EarlyRestore {
         let mut changes: Vec<_> =
             notes.iter().map(|(change, things)| format!("{change}: {}", things.join(", "))).collect();
         if old_directory.is_none() {
-            changes.push("to keep the old CA, restore again with --old-data-dir".to_owned());
-        }
-        if lacks_tokens {
-            changes.push(
-                "this format's backups have no tokens; to keep them, restore again with --old-data-dir"
-                    .to_owned(),
-            );
+            let tokens = if lacks_tokens { " and the tokens, which this format's backups lack" } else { "" };
+            changes.push(format!("to keep the old CA{tokens}, restore again with --old-data-dir"));
         }
         changes.push(
             "the API has changed since this format, so upgrade the client libraries and the command line too"

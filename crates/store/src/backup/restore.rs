@@ -144,7 +144,7 @@ pub enum RestoreError {
     InProgress { temporary: PathBuf },
     #[error(
         "a restore to {} has not finished; wait for it, or repeat it if it was interrupted. To start without the \
-            backup, remove {}",
+            backup, remove {} and any files that the restore has moved out of it",
         .directory.display(),
         .temporary.display()
     )]
