@@ -132,14 +132,12 @@ fn recycling_garbage_collection_and_compaction_raise_no_alarm() {
         };
         let mut harness = Harness::new(open(directory.path(), &options).unwrap(), 11);
         assert_no_false_alarm(harness.store.scrubber(directory.path()), || {
-            for entry in 1..=1200 {
-                harness.step();
-                if entry % 20 == 0 {
-                    harness.checkpoint();
-                }
+            while harness.last.index < 1200 || disable_blob_files && harness.compacted == 0 {
+                assert!(harness.last.index < 12_000, "the scrub must not block compactions");
+                (0..20).for_each(|_| harness.step());
+                harness.checkpoint();
             }
         });
-        assert!(!disable_blob_files || harness.compacted > 0, "the scrub must not block compactions");
     }
 }
 
