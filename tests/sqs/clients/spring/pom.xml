@@ -22,5 +22,10 @@
       <artifactId>spring-cloud-aws-starter-sqs</artifactId>
       <version>4.1.0</version>
     </dependency>
+    <!-- Without Jackson, Spring Cloud AWS has no message converter, and does not start. -->
+    <dependency>
+      <groupId>org.springframework.boot</groupId>
+      <artifactId>spring-boot-starter-jackson</artifactId>
+    </dependency>
   </dependencies>
 </project>
